@@ -115,7 +115,7 @@ suite.versions = for end in oldest newest; do \
 
 # Every direct dependency has the lowest version that pyproject.toml and the other dependencies allow.
 needs.oldest := $(OLDEST)/stamp
-suite.oldest = $(OLDEST)/bin/python -m pytest --numprocesses $(JOBS) tests/unit/worker/test_patch_table.py \
+suite.oldest = $(OLDEST)/bin/python -m pytest --numprocesses $(JOBS) tests/unit/worker/test_hooks.py \
 	$(addprefix tests/integration/test_,callbacks.py continuing.py logged_numbers.py peft.py) \
 	tests/e2e/test_trainer_roles.py -W ignore $(ARGS)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # The public `signal` module is slow to import.
-import gc
+import gc  # noqa: TID251 - It uses only the public interface.
 import sys
 
 

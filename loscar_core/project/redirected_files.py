@@ -313,5 +313,5 @@ def _read_type(path: Any) -> int | None:
 
 def _is_called_by_memmap() -> bool:
     """Return whether NumPy is mapping a file. It opens even a dataset that it only reads in the mode "r+"."""
-    caller = sys._getframe(3)
+    caller = sys._getframe(3)  # noqa: TID251 - This package may not import the worker.
     return str(caller.f_globals.get("__name__")).endswith("core.memmap")

@@ -24,13 +24,13 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
 import loscar
+from loscar._hooks.autograd import CUDA_GRAPH_TREES
 from loscar._sync import thread_mailbox
 from loscar._sync.model_sync import ModelSync
 from loscar._sync.splitting.step_scaling import FADE_IN_UPDATES, OptimizerScaler, scale_update
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, PendingCopy
-from loscar._torch.private_api import CUDA_GRAPH_TREES
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes

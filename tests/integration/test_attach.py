@@ -21,8 +21,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar import startup
-from loscar._attach.model_discovery import live_instances
-from loscar._attach.process.script_process import ExitWatcher
+from loscar._hooks.frames import iter_callers, iter_frames
+from loscar._hooks.heap import live_instances
+from loscar._hooks.process_exit import ExitWatcher
 from loscar_core.errors import ConfigError, ModelMismatchError
 from tests.harness.processes.commands import Process, Processes, Server, status_of, wait_until
 
@@ -419,9 +420,12 @@ def test_attach_rejects_unsupported_loops(train: object, message: str) -> None:
 
 # The probe contains the class instead of importing it, because its module imports PyTorch.
 EXIT_PROBE = f"""
-import gc, multiprocessing, sys, threading
-from traceback import walk_stack
+from __future__ import annotations
+import gc, multiprocessing, sys, threading, types
 
+EXIT_CODE = types.SimpleNamespace(owner=SystemExit, name="code")
+{inspect.getsource(iter_frames)}
+{inspect.getsource(iter_callers)}
 {inspect.getsource(ExitWatcher)}
 watcher = ExitWatcher()
 threading._register_atexit(lambda: print("failed" if watcher.find_failure() else "succeeded", flush=True))

@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, Dataset
 
 import loscar
 from loscar._attach.attach import attached_blocks
+from loscar._hooks.trainers import warn_if_untested
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patch_table import warn_if_untested
 from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError
 from loscar_proto.formats.model_file import save_model

@@ -14,6 +14,9 @@ from torch.utils.data import DataLoader
 
 import loscar
 from loscar._attach.attach import AttachContext
+from loscar._hooks.declarations import Feature
+from loscar._hooks.loader import LOADER_CONTROL
+from loscar._hooks.tensors import STAND_INS
 from loscar._sync.loop_reporter import LoopReporter
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.split_work.micro_batches import AUDIT_INTERVAL_STEPS
@@ -125,6 +128,21 @@ def test_two_calls_in_one_line_are_no_batch_that_the_loop_has_left_out(kind: str
         optimizer.step()
         optimizer.zero_grad()
         assert run.loop.position.step == step
+
+
+@pytest.mark.parametrize(
+    ("feature", "cost"), [(STAND_INS, "repeats the others' forward passes"), (LOADER_CONTROL, "loads all batches")]
+)
+def test_missing_private_name_disables_only_its_feature(
+    feature: Feature, cost: str, processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setitem(vars(feature), "obstacle", "PyTorch lacks a name")
+    assign_odd_steps(monkeypatch, NUM_STEPS)
+    caplog.set_level(logging.DEBUG, "loscar.worker")
+    with closing(loscar.attach(processes.server("--min-workers", "1", "--split-work").address).__enter__()) as run:
+        Script().train(run, Script.plain)
+        assert run.loop.position.num_skipped >= NUM_STEPS // 2 - 2
+    assert f"every machine {cost}, because PyTorch lacks a name. " in caplog.text
 
 
 def test_lone_worker_takes_the_fast_path(lone_run: AttachContext) -> None:

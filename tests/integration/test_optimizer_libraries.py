@@ -13,10 +13,10 @@ import torch
 from torch import nn
 
 import loscar
+from loscar._hooks.patches import Patches
 from loscar._sync.splitting.step_scaling import OptimizerScaler, scale_update
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
-from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
 from tests.harness.scripts.step_observer import AroundSteps

@@ -29,6 +29,7 @@ from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
 from loscar._attach.splitting.splitter import Splitter
+from loscar._hooks.loader import LoaderEpoch
 from loscar._sync.splitting.batch_fingerprint import DataComparison
 from loscar._sync.training_stats import TrainingStats
 from loscar_core.split_work.micro_batches import MicroBatchCursor
@@ -312,7 +313,7 @@ def test_overflows_that_delay_joining_do_not_change_the_next_shuffle(run: Any) -
 def test_batch_can_be_loaded_again_for_the_comparison_of_data(batch_size: int | None, indices: object) -> None:
     samples: Any = torch.randn(4, 3)
     batches = iter(DataLoader(samples, batch_size))
-    assert torch.equal(_load_batch(batches, indices), next(batches))
+    assert torch.equal(_load_batch(LoaderEpoch(batches), indices), next(batches))
 
 
 class Captioned(Numbers):

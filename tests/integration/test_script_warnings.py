@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import SGD
 
 import loscar
-from loscar._torch import module_calls
+from loscar._hooks import modules
 from tests.harness.processes.commands import Processes, Server
 from tests.harness.protocol.session_engine import leader_of
 
@@ -51,7 +51,7 @@ def fingerprint(
             forward(torch.randn(4, 6, generator=data)).backward()
             optimizer.step()
             optimizer.zero_grad()
-        assert len(module_calls._thread_ids) == 1, "only the samples are counted in later steps"
+        assert len(modules._thread_ids) == 1, "only the samples are counted in later steps"
         assert run.session is not None
         run.session.close()
     return leader_of(run.session).servers.stats.batch_fingerprint

@@ -14,9 +14,9 @@ from torch.utils.checkpoint import checkpoint
 
 import loscar
 from loscar._attach.model_discovery import find_model, watch_optimizers
-from loscar._torch.backward_pass import after_backward
+from loscar._hooks.autograd import after_backward
+from loscar._hooks.patches import Patches
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
 

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
 import loscar
+from loscar._hooks.patches import Patches
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
-from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
 

@@ -22,6 +22,8 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
+from loscar._hooks.optimizer import parameters_of
+from loscar._hooks.tensors import TRAINING
 from loscar._sync.group import Group, LeaderFactory, RankGroup, SingleProcess
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._sync.ranks import RankChannel, resolve_process_group
@@ -32,8 +34,6 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.group_model import GroupModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import model_metadata
-from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.private_api import check_private_api
 from loscar.client.connection import ConnectionOptions
 from loscar.client.early_link import EarlyLink
 from loscar.client.event_loop import get_shared_loop
@@ -322,7 +322,7 @@ def join(
         4
     """
     install_default_handler()
-    check_private_api()
+    TRAINING.require()
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
     if not isinstance(run_name, str | None):

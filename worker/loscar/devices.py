@@ -6,7 +6,9 @@ import psutil
 import torch
 from torch import Tensor
 
-GPU_DEVICE_TYPES = ("cuda", "xpu", torch._C._get_privateuse1_backend_name())
+from loscar._hooks.tensors import PLUGIN_DEVICE_TYPE
+
+GPU_DEVICE_TYPES = ("cuda", "xpu", PLUGIN_DEVICE_TYPE)
 """Device types that run asynchronously on streams.
 
 The last entry is the backend that another package may have registered, such as `npu`. `mps` is excluded because its

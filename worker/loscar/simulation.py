@@ -14,6 +14,7 @@ from functools import partial
 from torch import Tensor
 from torch.optim import Optimizer
 
+from loscar._hooks.tensors import NormBase
 from loscar._sync.communicator import Communicator
 from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, DriftCorrection, GradientExchange
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
@@ -22,7 +23,6 @@ from loscar._sync.splitting.step_scaling import OptimizerScaler, scale_running_s
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import NO_OBSERVER, SyncObserver
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.private_api import NormBase
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, ServerMessage, WorkerMessage

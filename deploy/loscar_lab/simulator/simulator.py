@@ -7,7 +7,7 @@ fixed number of local and overlap steps, the result equals that of real processe
 
 from __future__ import annotations
 
-import gc
+import gc  # noqa: TID251 - It uses only the public interface.
 import random
 from argparse import Namespace
 from collections.abc import Iterator, Sequence

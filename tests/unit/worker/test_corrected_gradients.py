@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.optim import LBFGS, SGD
 
+from loscar._hooks.patches import Patches
 from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, CorrectionChange, DriftCorrection
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patches import Patches
 from loscar_core.compression.dtypes import encode
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE

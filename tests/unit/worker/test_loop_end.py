@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from loscar._attach.answers import Question, decide
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_source import current_stack
 
@@ -26,7 +27,7 @@ def run(source: str, directory: Path, started_at: float = math.inf) -> str:
         loops.record_step()
 
     def save() -> None:
-        events.append("w" if loops.may_step_again() else "|w")
+        events.append("w" if decide(Question.STEPS_AGAIN, loops.steps_again()) else "|w")
 
     script = directory / "script.py"
     script.write_text(textwrap.dedent(source))
@@ -310,7 +311,7 @@ def test_last_epoch_is_known_although_the_script_advances_the_start_of_its_range
     for epoch in range(epochs_run, 4):
         loops.record_step()
         epochs_run += 1
-        assert loops.may_step_again() is (epoch < 3)
+        assert decide(Question.STEPS_AGAIN, loops.steps_again()) is (epoch < 3)
 
 
 def test_rest_of_a_step_is_in_the_innermost_loop_although_a_loop_over_optimizers_has_ended() -> None:

@@ -6,7 +6,7 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from loscar._attach.loops.plateau_schedule import PlateauSchedule
-from loscar._torch.patches import Patches
+from loscar._hooks.patches import Patches
 from loscar_core.split_work.rate_decisions import RateDecisions
 
 

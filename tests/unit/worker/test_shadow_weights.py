@@ -14,8 +14,8 @@ from torch.optim import LBFGS, SGD, AdamW, Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import loscar
+from loscar._hooks.patches import Patches
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from loscar._attach.answers import Answer
 from loscar._attach.loops.side_effects import Change, ModuleState
 
 global_count = 0
@@ -154,7 +155,7 @@ class Logging(nn.Linear):
 
 def test_statistics_that_are_only_logged_are_no_state() -> None:
     assert find_changes(Logging()) == {}
-    assert not ModuleState(Logging(), with_buffers=True).may_keep_state()
+    assert ModuleState(Logging(), with_buffers=True).keeps_state() is Answer.NO
 
 
 def test_counter_that_only_the_loop_reads_is_a_state() -> None:
@@ -166,7 +167,7 @@ def test_counter_that_only_the_loop_reads_is_a_state() -> None:
 
 
 def test_state_of_the_script_is_expected_before_the_first_pass() -> None:
-    assert ModuleState(Scaled(Annealer(), lambda state: state()), with_buffers=True).may_keep_state()
+    assert ModuleState(Scaled(Annealer(), lambda state: state()), with_buffers=True).keeps_state() is Answer.YES
 
 
 def test_constant_tensors_beside_a_changed_one_are_named() -> None:

@@ -13,10 +13,10 @@ import pytest
 import torch
 from torch import nn, optim
 
+from loscar._hooks.patches import Patches
 from loscar._sync.splitting.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics, scale_update
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver
-from loscar._torch.patches import Patches
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor
 from tests.harness.scripts.step_observer import AroundSteps
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from loscar._hooks import script_clock
 from loscar._sync.work_meter import WorkMeter
-from loscar._torch import script_clock
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.server.accounting import Accountant
 

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from loscar._attach.replay.zero_gradients import ZeroGradients
+from loscar._hooks.patches import Patches
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patches import Patches
 
 EDITS: dict[str, Callable[[Any], object]] = {
     "none": lambda _: None,

@@ -30,12 +30,13 @@ from loscar._attach.splitting.local_state import state_root
 from loscar._attach.splitting.splitter import DRAIN_TIMEOUT_S, Splitter
 from loscar._attach.stages.observing import Observing
 from loscar._attach.stages.stage import Stage
+from loscar._hooks.distributed import DESTROY_GROUP
+from loscar._hooks.optimizer import is_fast_step
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import TRAINING
+from loscar._hooks.trainers import FIT, TRAIN, warn_if_untested
 from loscar._join import check_join_arguments, join
 from loscar._sync.worker import RunFinishedExit, Worker
-from loscar._torch.optimizer_hooks import is_fast_step
-from loscar._torch.patch_table import warn_if_untested
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import check_private_api
 from loscar._torch.weight_files import watch_weight_files
 from loscar.session import Session
 from loscar_core.errors import LoscarError
@@ -49,9 +50,9 @@ from loscar_proto.migration.directories import migrate_directory
 log = logging.getLogger("loscar.worker")
 
 TRAINERS = {
-    "transformers.trainer": ("train", "loscar.integrations.huggingface"),
-    "lightning.pytorch.trainer.trainer": ("fit", "loscar._attach.trainers.lightning_hooks"),
-    "pytorch_lightning.trainer.trainer": ("fit", "loscar._attach.trainers.lightning_hooks"),
+    "transformers.trainer": (TRAIN, "loscar.integrations.huggingface"),
+    "lightning.pytorch.trainer.trainer": (FIT, "loscar._attach.trainers.lightning_hooks"),
+    "pytorch_lightning.trainer.trainer": (FIT, "loscar._attach.trainers.lightning_hooks"),
 }
 """For each module with a class `Trainer`, its training method and the module that finds or adds its callback."""
 
@@ -133,7 +134,7 @@ class AttachContext:
         return partial(AttachContext, self.servers, exit_on_finish=self.exit_on_finish, options=self.options), ()
 
     def __enter__(self) -> Self:
-        check_private_api()
+        TRAINING.require()
         if attached_blocks and attached_blocks[0]._spans_process and attached_blocks[0].session is None:
             attached_blocks[0].close()  # The script's own block takes its place.
         self.patches = Patches()
@@ -146,7 +147,7 @@ class AttachContext:
         self.patches.observe_steps(self)
         watch_optimizers(self.patches)
         if torch.distributed.is_available():
-            self.patches.replace(torch.distributed, "destroy_process_group", self._on_teardown)
+            self.patches.wrap(DESTROY_GROUP, self._on_teardown)
         self.enter(Observing(self))
         attached_blocks.append(self)
         self.patches.callback(attached_blocks.remove, self)
@@ -307,7 +308,7 @@ def _patch_trainer(module: ModuleType) -> None:
         warn_if_untested(module.__name__.partition(".")[0])
         return callback.run_training(original, trainer, *args, **kwargs)
 
-    Patches().replace(module.Trainer, method, train)
+    Patches().wrap(method, train, module.Trainer)
 
 
 def attach(

@@ -10,17 +10,12 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import torch
 from torch.optim import Optimizer
 
-from loscar._attach.model_discovery import (
-    find_model,
-    has_stepped,
-    is_in_open_session,
-    live_instances,
-    trainable_parameters,
-)
+from loscar._attach.model_discovery import find_model, has_stepped, is_in_open_session, trainable_parameters
 from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
 from loscar._attach.unfreezing import find_followed
+from loscar._hooks.heap import live_instances
+from loscar._hooks.optimizer import parameters_of
 from loscar._sync.worker import Worker
-from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.shadow_weights import find_exact_copies
 from loscar._torch.sharding import find_fsdp_modules, local_values, reshard
 from loscar_core.errors import ConfigError

@@ -1,57 +1,30 @@
-"""Finds the model that an optimizer trains, by searching the objects that the garbage collector tracks."""
+"""Finds the model that an optimizer trains, among all objects of the process."""
 
 from __future__ import annotations
 
-import atexit
-import gc
 import math
-import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from itertools import chain, compress, count, starmap
-from typing import Any, TypeVar
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import count
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from loscar._hooks.heap import live_instances
+from loscar._hooks.optimizer import OPTIMIZER_INIT, parameters_of
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import iter_tensors
 from loscar._sync.worker import Worker
 from loscar._torch.master_weights import reject_master_weights
-from loscar._torch.module_calls import iter_tensors
 from loscar._torch.module_wrappers import ExtraTensors, ModelWithTensors, iter_wrapped_modules
-from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
 from loscar_core.errors import ConfigError
-
-T = TypeVar("T")
 
 _creation_index: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
 _creation_counter = count()
 _initial_states: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()  # Until the optimizer's first step.
-_search_result: ContextVar[tuple[tuple[type, ...], Sequence[Any]]] = ContextVar("search_result", default=((), ()))
-
-
-class _Marker:
-    """An object that is older than the script's models. A search that finds it has missed none of them."""
-
-
-_markers: list[_Marker] = []
-
-
-def hide_existing_objects() -> None:
-    """Leave PyTorch's own objects out of searches and collections. Call this before the script can have a model."""
-    gc.freeze()
-    _markers.append(_Marker())
-    atexit.register(_unfreeze_for_triton)
-
-
-def _unfreeze_for_triton() -> None:
-    """Let the interpreter free all objects at its exit, if Triton would otherwise report its own as leaks."""
-    if "triton" in sys.modules:
-        gc.unfreeze()
 
 
 def watch_optimizers(patches: Patches) -> None:
@@ -62,66 +35,13 @@ def watch_optimizers(patches: Patches) -> None:
         _creation_index[optimizer] = next(_creation_counter)
         _initial_states[optimizer] = optimizer.state
 
-    patches.replace(Optimizer, "__init__", on_init)
+    patches.wrap(OPTIMIZER_INIT, on_init)
     patches.callback(_initial_states.clear)
 
 
 def record_step(optimizer: Optimizer) -> None:
     """Let `has_stepped` know that `optimizer` has taken a step."""
     _initial_states.pop(optimizer, None)
-
-
-def subclasses_of(cls: type) -> set[type]:
-    """Return `cls` and all classes that derive from it."""
-    return {cls}.union(*map(subclasses_of, type.__subclasses__(cls)))
-
-
-def _search(classes: set[type]) -> list[Any]:
-    """Return the objects of these exact types, including those that the script has frozen with `gc.freeze`."""
-    results = _search_unfrozen(classes | {_Marker})
-    if _Marker not in map(type, results) and gc.get_freeze_count():
-        gc.unfreeze()
-        results = _search_unfrozen(classes)
-        gc.freeze()
-    return [result for result in results if type(result) is not _Marker]
-
-
-def _search_unfrozen(classes: set[type]) -> list[Any]:
-    """Return the objects of these exact types that the garbage collector tracks.
-
-    The list of all objects also holds the tuples that other threads are still building, which makes those threads fail.
-    It is therefore filled, filtered and cleared within one call of `list`, which runs no Python code and so never lets
-    another thread run. `gc.get_referrers` is safe too, but slow for the hundreds of subclasses of `nn.Module`.
-    """
-    identify = object.__hash__  # `id` would run the audit hooks, which are Python code.
-    class_ids = set(map(identify, classes))
-    objects: list[Any] = []
-    fill = map(objects.extend, starmap(gc.get_objects, [()]))
-    matches = compress(objects, map(class_ids.__contains__, map(identify, map(type, objects))))
-    clear = starmap(objects.clear, [()])
-    results = list(chain(fill, matches, clear))
-    return results[1:-1]  # Without the results of `fill` and `clear`.
-
-
-@contextmanager
-def single_search(*bases: type) -> Iterator[None]:
-    """Within this block, let `live_instances` answer for these classes from one search, which is made on entry."""
-    classes = set(chain.from_iterable(map(subclasses_of, bases)))
-    instances = _search(classes)
-    token = _search_result.set((bases, instances))
-    try:
-        yield
-    finally:
-        _search_result.reset(token)
-        instances.clear()  # The I/O thread's tasks have copied the context, and would keep all models alive.
-
-
-def live_instances(cls: type[T]) -> list[T]:
-    """Return all instances of `cls` in this process. A search takes a tenth of a second or more."""
-    bases, instances = _search_result.get()
-    if not issubclass(cls, bases):
-        return _search(subclasses_of(cls))
-    return [instance for instance in instances if issubclass(type(instance), cls)]
 
 
 def is_in_open_session(worker: Worker, optimizer: Optimizer) -> bool:

@@ -13,8 +13,8 @@ from torch.optim import Optimizer
 from loscar._attach.loops.loop import MIN_TURN_STEPS
 from loscar._attach.model_discovery import all_parameters, trainable_parameters
 from loscar._attach.unfreezing import UNFREEZING_DOCS
+from loscar._hooks.optimizer import parameters_of
 from loscar._sync.worker import Worker
-from loscar._torch.optimizer_hooks import parameters_of
 from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
 
 log = logging.getLogger("loscar.worker")

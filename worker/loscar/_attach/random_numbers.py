@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes  # noqa: TID251 - NumPy exposes its generators in this way on every platform.
 import random
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from functools import lru_cache
 from itertools import count
 from operator import itemgetter
 from typing import Any, TypeVar
@@ -17,42 +15,18 @@ from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils import checkpoint
 
+from loscar._hooks.generators import find_apple_generator, take_spare_normal
 from loscar._torch.cuda_graphs import refuse_capture
 
 T = TypeVar("T")
 
-MT19937_STATE_BYTES = 625 * 4
-"""Size of the key and the position of NumPy's default generator."""
-
 _spare_generators: list[np.random.MT19937] = []
-
-
-@lru_cache(maxsize=4)  # The cache keeps the generator alive, and with it the memory.
-def _find_state_memory(generator: np.random.MT19937) -> ctypes.Array[ctypes.c_char]:
-    return (ctypes.c_char * MT19937_STATE_BYTES).from_address(generator.ctypes.state_address)
-
-
-def _take_spare_normal(generator: np.random.BitGenerator) -> float | None:
-    """Return the normal value that NumPy's global functions keep from their last pair, or None.
-
-    Reading the default generator's state takes a tenth of a small model's step. So this draws a value, which was the
-    spare one if the generator has not moved, and moves the generator back. The caller must then exchange it.
-    """
-    if type(generator) is not np.random.MT19937:
-        state = np.random.get_state(legacy=False)
-        return state["gauss"] if state["has_gauss"] else None
-    memory = _find_state_memory(generator)
-    before = memory.raw
-    value = np.random.standard_normal()
-    after = memory.raw
-    memory.raw = before
-    return value if after == before else None
 
 
 def _exchange_numpy_generator(generator: np.random.BitGenerator) -> tuple[np.random.BitGenerator, float | None]:
     """Let NumPy's global functions draw from `generator`, and return the arguments for `_restore_numpy_generator`."""
     previous = get_bit_generator()
-    spare = _take_spare_normal(previous)  # Exchanging the generator would discard it.
+    spare = take_spare_normal(previous)  # Exchanging the generator would discard it.
     set_bit_generator(generator)
     return previous, spare
 
@@ -114,7 +88,7 @@ class _OwnTorchStates:
             *getattr(getattr(torch, device.type, None), "default_generators", ()),
         ]
         if device.type == "mps":
-            self._generators.append(torch.mps._get_default_mps_generator())
+            self._generators.append(find_apple_generator())
         self._states = [_make_state(shared, seed) for shared in self._generators]
         self._depth = 0
 

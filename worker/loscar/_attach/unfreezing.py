@@ -12,7 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from loscar._attach.model_discovery import all_parameters, live_instances
+from loscar._attach.model_discovery import all_parameters
+from loscar._hooks.heap import live_instances
 from loscar._sync.worker import Worker
 from loscar._torch.flat_model import FLOAT_DTYPES
 from loscar._torch.module_wrappers import unwrapped_name

@@ -29,13 +29,13 @@ import numpy as np
 import torch
 from torch.optim import LBFGS, Optimizer
 
+from loscar._hooks.optimizer import find_enclosing_optimizers, parameters_of
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import add_each, disable_dynamo
 from loscar._sync.communicator import Communicator
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar._torch.optimizer_hooks import find_enclosing_optimizers, parameters_of
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import disable_dynamo
 from loscar.devices import copy_to_device, estimate_free_bytes
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import decode
@@ -172,8 +172,8 @@ class DriftCorrection:
                 total.add_(torch.where(found_inf.to(gradient.device) > 0, 0.0, gradient / factor))
                 gradient.add_(correction * factor)
         elif gradients:
-            torch._foreach_add_(sums, gradients)
-            torch._foreach_add_(gradients, corrections)
+            add_each(sums, gradients)
+            add_each(gradients, corrections)
 
     def apply(self, changes: Iterable[CorrectionChange] | None) -> None:
         """Update the corrections with a result of `GradientExchange.exchange`, and allocate or free them as necessary.

@@ -18,11 +18,11 @@ from typing import Concatenate, ParamSpec, TypeVar
 import torch.distributed as dist
 from torch import Tensor
 
+from loscar._hooks.patches import Patches
 from loscar._sync.leader import Leader, LeaderSnapshot
 from loscar._sync.ranks import RankChannel
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.group_model import GroupModel
-from loscar._torch.patches import Patches
 from loscar._torch.sharding import reshard
 from loscar_core.errors import ConfigError, SessionFailedError
 from loscar_core.protocol.model_layout import require_same_layout

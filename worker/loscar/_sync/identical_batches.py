@@ -10,9 +10,9 @@ from hashlib import blake2b
 import torch
 from torch import Tensor, nn
 
+from loscar._hooks.modules import set_observing
+from loscar._hooks.tensors import disable_dynamo, iter_tensors
 from loscar._torch.indexing import find_stride
-from loscar._torch.module_calls import iter_tensors, set_observing
-from loscar._torch.private_api import disable_dynamo
 from loscar._torch.sharding import local_values
 
 MAX_HASHED_ROWS, MAX_HASHED_COLUMNS = 4096, 32

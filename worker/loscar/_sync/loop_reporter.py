@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from loscar._hooks.patches import Patches
 from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.step_counter import StepCounter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver, find_enlargement
-from loscar._torch.patches import Patches
 from loscar._torch.sharding import local_values
 from loscar._torch.validation import watch_validation
 from loscar_core.errors import (

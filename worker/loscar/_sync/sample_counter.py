@@ -11,9 +11,9 @@ from typing import SupportsIndex
 
 from torch import Tensor, nn
 
-from loscar._torch.backward_pass import is_in_backward
-from loscar._torch.module_calls import iter_tensors, set_observing
-from loscar._torch.private_api import disable_dynamo
+from loscar._hooks.autograd import is_in_backward
+from loscar._hooks.modules import set_observing
+from loscar._hooks.tensors import disable_dynamo, iter_tensors
 from loscar_core.errors import ConfigError
 
 NUM_RECENT_COUNTS = 7

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from loscar._hooks.script_clock import script_clock
 from loscar._sync.communicator import Communicator
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.status import EngineStatus, SessionStatus, TrafficCounters
@@ -28,7 +29,6 @@ from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._sync.update_observer import SyncObserver
 from loscar._sync.work_meter import UNMEASURED_JOIN_S, UNMEASURED_OVERHEAD_S, WorkMeter
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.script_clock import script_clock
 from loscar.client.connection import Connection, ConnectionOptions
 from loscar.client.event_loop import call_on_io_thread
 from loscar.round_record import RoundRecord

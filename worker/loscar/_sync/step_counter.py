@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 from torch.optim import Optimizer
 
-from loscar._torch.backward_pass import after_backward
+from loscar._hooks.autograd import after_backward
+from loscar._hooks.optimizer import find_enclosing_optimizers
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.optimizer_hooks import find_enclosing_optimizers
 from loscar_core.system.critical_section import critical_section
 
 

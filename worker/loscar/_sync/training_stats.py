@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from loscar._hooks.script_clock import script_clock
 from loscar._sync.activity_log import ActivityLog
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_probe import KNOWN_MOMENTUM, Momentum
-from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
 from loscar_core.protocol.timeline import Activity

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from loscar._torch.patches import Patches
+from loscar._hooks.distributed import JOIN_END, JOIN_FORWARD, UNEVEN_INPUTS, stops_all_ranks
+from loscar._hooks.patches import Patches
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError
 
 if TYPE_CHECKING:
@@ -40,21 +41,22 @@ class UnevenInputs:
 
     def watch(self, patches: Patches, on_even: Callable[[], None]) -> None:
         """Begin to observe. `on_even` is called on all ranks when they have reached the end of a block."""
-        from torch.distributed.algorithms.join import Join  # Some builds of PyTorch have no `distributed`.
-
         self._on_even = on_even
         # An attached script joins within its first block, when Python has already looked up `__exit__`.
-        patches.replace(Join, "notify_join_context", self._on_forward)
-        patches.replace(Join, "_get_num_nonjoined_procs", self._on_end_of_inputs)
+        patches.wrap(JOIN_FORWARD, self._on_forward)
+        if not UNEVEN_INPUTS.obstacle:
+            patches.wrap(JOIN_END, self._on_end_of_inputs)
 
     def _on_forward(self, notify: Callable[[Any], Any], joinable: Any) -> Any:
         work = notify(joinable)
-        self.is_possible |= work is not None
+        if work is not None:
+            UNEVEN_INPUTS.require()
+            self.is_possible = True
         return work
 
     def _on_end_of_inputs(self, count_active_ranks: Callable[[Any], float], join: Any) -> float:
         """Tell the other ranks once that this one has no more inputs. `Join` calls this until no rank has any."""
-        if join._throw_on_early_termination:  # All ranks then stop at the same step.
+        if stops_all_ranks(join):
             return count_active_ranks(join)
         if not self.has_rank_ended:
             self.has_rank_ended = self.is_possible = True

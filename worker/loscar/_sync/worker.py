@@ -15,6 +15,8 @@ from functools import partial
 
 from torch.optim import Optimizer
 
+from loscar._hooks.optimizer import is_fast_step
+from loscar._hooks.patches import Patches
 from loscar._sync.drift_correction import DriftCorrection
 from loscar._sync.group import Group, LeaderFactory
 from loscar._sync.identical_batches import NUM_OBSERVED_STEPS, BatchFingerprinter
@@ -26,8 +28,6 @@ from loscar._sync.step_counter import StepCounter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.last_saves import LastSaves
 from loscar._torch.merge_check import MergeCheck
-from loscar._torch.optimizer_hooks import is_fast_step
-from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import watch_validation
 from loscar_core.errors import ConfigError, SlowLinkError

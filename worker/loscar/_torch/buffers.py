@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from loscar._hooks.tensors import NormBase
 from loscar._torch.module_wrappers import unwrapped_name
-from loscar._torch.private_api import NormBase
 from loscar._torch.sharding import HeldRange, find_held_range, is_sharded, local_values
 from loscar._torch.unshared_state import UnsharedState
 from loscar.devices import copy_to_device

@@ -1,12 +1,9 @@
-"""Refuses the CUDA graphs that an unchanged script captures by hand, and keeps those of `torch.compile` reusable."""
+"""Refuses the CUDA graphs that an unchanged script captures by hand."""
 
 from __future__ import annotations
 
-import sys
-
 import torch
 
-from loscar._torch.private_api import CUDA_GRAPH_TREES
 from loscar_core.errors import ConfigError
 
 
@@ -21,16 +18,3 @@ def refuse_capture() -> None:
             'replace the capture by torch.compile(model, mode="reduce-overhead"). Or call `loscar.join` before the '
             "capture, and the session's `step` after each replay (docs/training-loop.md)"
         )
-
-
-def cancel_pending_backward() -> None:
-    """Tell Inductor that the latest forward pass will have no backward pass.
-
-    It would otherwise keep that pass's memory, and record a further graph for each following forward pass.
-    `cudagraph_mark_step_begin` would not do, because after its first call, Inductor depends on it in every pass.
-    """
-    trees = sys.modules.get(CUDA_GRAPH_TREES)
-    if trees is not None and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        for device_index in range(torch.cuda.device_count()):
-            if (manager := trees.get_manager(device_index, create_if_none_exists=False)) is not None:
-                manager.set_to_running_backward()

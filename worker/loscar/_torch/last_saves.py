@@ -22,9 +22,9 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import pytree
-from loscar._torch.weight_files import MODEL_WRITERS
+from loscar._hooks.files import MODEL_WRITERS, TORCH_SAVE
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import pytree
 from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
@@ -59,8 +59,8 @@ class LastSaves:
 
     def watch(self, patches: Patches) -> None:
         """Record all files that the process saves until `patches` is closed."""
-        for owner, name in MODEL_WRITERS:
-            patches.replace(owner, name, partial(self._on_write, owner is torch))
+        for writer in MODEL_WRITERS:
+            patches.wrap(writer, partial(self._on_write, writer is TORCH_SAVE))
         torch.save.__module__ = "torch"  # A process pool pickles a function by this name, at which it must find it.
 
     def _on_write(self, is_pickle: bool, write: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:

@@ -17,10 +17,10 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from loscar._torch.backward_pass import is_in_backward
+from loscar._hooks.autograd import OBSERVED_LOSSES, RUN_BACKWARD, SCALER_SCALE, identify_scaler_step, is_in_backward
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import disable_dynamo
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import disable_dynamo
 
 MAX_PASSES_PER_STEP = 4096
 MIN_STEPS_BETWEEN_EDITS = 32
@@ -38,7 +38,7 @@ class BackwardLossObserver:
 
     def __init__(self) -> None:
         self._losses: list[Tensor] = []
-        self._scaler_states: object = None  # `GradScaler.update` replaces this object after each step.
+        self._scaler_step: object = None
         self._scale: Tensor | None = None
         self._previous: tuple[Tensor, int] | None = None  # The last step's sum of losses and number of passes.
         self._first_count = 0
@@ -47,8 +47,9 @@ class BackwardLossObserver:
 
     def watch(self, patches: Patches) -> None:
         # This function lies below `torch.autograd.backward`, so it does not see the passes that a `Loop` skips.
-        patches.replace(torch.autograd, "_engine_run_backward", self._on_backward)
-        patches.replace(GradScaler, "scale", self._on_scale)
+        if not OBSERVED_LOSSES.obstacle:
+            patches.wrap(RUN_BACKWARD, self._on_backward)
+            patches.wrap(SCALER_SCALE, self._on_scale)
 
     def pop_losses(self) -> list[Tensor]:
         """Return the losses of the backward passes since the last call."""
@@ -101,8 +102,8 @@ class BackwardLossObserver:
     def _on_scale(self, scale: Callable[..., Any], scaler: GradScaler, outputs: Any) -> Any:
         if scaler.is_enabled() and isinstance(outputs, Tensor) and threading.get_ident() == self._thread_id:
             self._scale = scale(scaler, torch.ones((), device=outputs.device))  # `get_scale` would wait for the GPU.
-            if scaler._per_optimizer_states is not self._scaler_states:
-                self._scaler_states = scaler._per_optimizer_states
+            if (step := identify_scaler_step(scaler)) is not self._scaler_step:
+                self._scaler_step = step
                 self._losses = []  # If the scaler has omitted the last step, no call has taken its losses.
         return scale(scaler, outputs)
 

@@ -19,9 +19,9 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
+from loscar._hooks.optimizer import parameters_of
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, copy_to_host
-from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.sharding import local_values
 from loscar_core.errors import ConfigError
 

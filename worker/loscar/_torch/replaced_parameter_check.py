@@ -14,7 +14,7 @@ from typing import NoReturn
 import torch
 from torch import Tensor, nn
 
-from loscar._torch.private_api import NormBase
+from loscar._hooks.tensors import NormBase
 from loscar._torch.sharding import local_values
 from loscar._torch.unshared_state import UnsharedState
 from loscar_core.errors import ModelChangedError

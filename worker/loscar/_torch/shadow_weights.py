@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
+from loscar._hooks.optimizer import parameters_of
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.master_weights import reject_master_weights
-from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.sharding import is_sharded, local_values
 from loscar_core.errors import ConfigError
 

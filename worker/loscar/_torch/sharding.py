@@ -6,7 +6,6 @@ may wait for all ranks, so code that runs on only one of them must use `local_va
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from loscar._hooks.heap import has_instance
 from loscar._torch.indexing import StorageIndex
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.units import ceil_div
@@ -88,7 +88,7 @@ def require_supported_parallelism(model: nn.Module, ranks: Collection[int]) -> N
     if any("_fsdp_wrapped_module" in name for name, _ in model.named_modules()):
         raise _unsupported("the first version of FSDP, FullyShardedDataParallel,")
     stage = getattr(sys.modules.get("torch.distributed.pipelining"), "PipelineStage", None)
-    if stage is not None and any(isinstance(referrer, stage) for referrer in gc.get_referrers(stage)):
+    if stage is not None and has_instance(stage):
         raise _unsupported("pipeline parallelism")
 
     uses_fsdp = bool(find_fsdp_modules(model.modules()))

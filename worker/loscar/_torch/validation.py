@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import SupportsFloat
 
-from loscar._torch.patches import Patches
+from loscar._hooks.patches import Patches
 
 _listeners: list[Callable[[float], None]] = []
 

@@ -8,20 +8,17 @@ from contextlib import suppress
 from typing import Any
 
 import torch
-from safetensors import torch as safetensors_torch  # Its import may still be ending, before it becomes an attribute.
 
-from loscar._torch.patches import Patches
+from loscar._hooks.files import LOAD_FILE, MODEL_WRITERS
+from loscar._hooks.patches import Patches
 from loscar_core.project import file_watcher, redirected_files
-
-MODEL_WRITERS = (torch, "save"), (safetensors_torch, "serialize_file")
-"""The functions through which scripts write their weights. The second argument is the file."""
 
 
 def watch_weight_files(patches: Patches) -> None:
     """Report saved and loaded weights to the process's `FileWatcher` until `patches` is closed."""
-    for owner, name in MODEL_WRITERS:
-        patches.replace(owner, name, _on_write)
-    patches.replace(safetensors_torch, "load_file", _on_read)
+    for writer in MODEL_WRITERS:
+        patches.wrap(writer, _on_write)
+    patches.wrap(LOAD_FILE, _on_read)
     torch.save.__module__ = "torch"  # A process pool pickles a function by this name, at which it must find it.
 
 

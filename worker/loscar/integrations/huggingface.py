@@ -7,8 +7,6 @@ import linecache
 import logging
 import math
 import re
-import sys
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
@@ -28,8 +26,10 @@ from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import TransformersLoop
 from loscar._attach.trainers.transformers_logs import TransformersLogs
+from loscar._hooks.frames import iter_callers
+from loscar._hooks.patches import Patches
+from loscar._hooks.trainers import CALL_EVENT, EVALUATE, LOG
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
-from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 from loscar_core.system.log_handler import KEY_FACT
 
@@ -130,7 +130,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         with self:
             self._restore_step_size(trainer)
             handler = trainer.callback_handler
-            self._patches.replace(handler, "call_event", partial(self._call_callbacks, handler))
+            self._patches.wrap(CALL_EVENT, partial(self._call_callbacks, handler), handler)
             output = train(trainer, resume_from_checkpoint, *args, **kwargs)
         if self._role is not Role.EQUAL and isinstance(output, TrainOutput):  # Only the metrics have been corrected.
             return output._replace(training_loss=output.metrics.get("train_loss", math.nan))
@@ -222,9 +222,9 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         if self._role is Role.EQUAL:
             return
 
-        self._patches.replace(trainer, "evaluate", self._evaluate)
+        self._patches.wrap(EVALUATE, self._evaluate, trainer)
         if isinstance(loop := self._run.loop, TransformersLoop):
-            self._patches.replace(trainer, "log", loop.logs.log)
+            self._patches.wrap(LOG, loop.logs.log, trainer)
             # The trainer may be iterating over the old list.
             trainer.callback_handler.callbacks = [_LogFilter(loop.logs), *callbacks]
         self._stoppers = list(filter(is_early_stopping, callbacks))
@@ -336,7 +336,7 @@ def _select_once(handler: Any, callbacks: list[Any], callback: object) -> Iterat
 
 def _find_trainer() -> Trainer:
     """Return the trainer that is calling its callbacks, which do not receive it."""
-    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe().f_back))
+    callers = (frame.f_locals.get("self") for frame in iter_callers())
     return next(caller for caller in callers if isinstance(caller, Trainer))
 
 
@@ -345,7 +345,7 @@ def _would_use_all_gpus(trainer: Any) -> bool:
     # A quantized model stays on its device, and TRL has derived the size of its generations from the arguments.
     if getattr(trainer.model, "is_quantized", False) or hasattr(trainer, "_buffered_inputs"):
         return False
-    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if is_script_scope(frame.f_globals))
+    frames = (frame for frame in iter_callers() if is_script_scope(frame.f_globals))
     return not any(OWN_GPU_USE.search("".join(linecache.getlines(frame.f_code.co_filename))) for frame in frames)
 
 

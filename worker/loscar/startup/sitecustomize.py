@@ -158,7 +158,7 @@ def _watch_files() -> None:
 
 def _quote(word: str) -> str:
     """Quote a word for the user's shell. Windows' command prompt knows only double quotes."""
-    if sys.platform == "win32":  # noqa: TID251 - This module cannot import LOSCAR.
+    if sys.platform == "win32":
         return f'"{word}"' if " " in word else word
     return shlex.quote(word)
 

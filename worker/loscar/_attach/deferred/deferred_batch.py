@@ -16,7 +16,7 @@ from torch import Tensor
 
 from loscar._attach.deferred.safe_types import flatten, unflatten
 from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load_stand_ins, peek
-from loscar._torch.module_calls import iter_tensors
+from loscar._hooks.tensors import iter_tensors
 
 WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
 TRANSFERS = {"to", "cuda", "cpu"}

@@ -30,10 +30,9 @@ from loscar._attach.deferred.safe_types import (
     is_dense_tensor,
     unflatten,
 )
+from loscar._hooks.script_clock import script_clock
+from loscar._hooks.tensors import DisableTorchFunctionSubclass, disable_dynamo, iter_tensors, make_subclass
 from loscar._sync.splitting.work_splitting import cannot_split_error
-from loscar._torch.module_calls import iter_tensors
-from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo
-from loscar._torch.script_clock import script_clock
 
 TYPE_PROPERTIES = "device", "dtype", "grad_fn", "is_cuda", "is_nested", "is_sparse", "layout", "ndim", "requires_grad"
 TYPE_READERS = {getattr(Tensor, name).__get__ for name in TYPE_PROPERTIES}
@@ -132,8 +131,7 @@ class TrackedTensor(Tensor):
         if function in TYPE_READERS and not kwargs:
             with DisableTorchFunctionSubclass():
                 return function(args[0].peek() if isinstance(args[0], StandIn) else args[0], *args[1:])
-        recorder = vars(args[0]).get("recorder") if args and isinstance(args[0], TrackedTensor) else None
-        return (dispatch if recorder is None else recorder.dispatch)(function, args, kwargs or {})
+        return _dispatch(function, args, kwargs or {})
 
     def backward(self, *args: Any, **kwargs: Any) -> None:
         """Call `backward` from the same frames as an ordinary tensor does, because they identify a training pass."""
@@ -184,7 +182,7 @@ class StandIn(TrackedTensor):
         return self.slot.value
 
 
-def dispatch(function: Any, args: Any, kwargs: Any) -> Any:
+def _dispatch(function: Any, args: Any, kwargs: Any) -> Any:
     """Pass an operation on tracked tensors to the recorder that applies it, unless it only reads what is known."""
     call = Call(function, args, kwargs)
     if call.name in SHAPE_READERS and _reads_known_sizes(call):
@@ -265,18 +263,12 @@ class Recorder:
 
     Attributes:
         priority: Of the recorders of an operation's arguments, the one with the highest priority applies it.
-        dispatch: First receives the operations whose first argument is one of this recorder's tensors.
     """
 
     priority = 0
 
     def __init__(self) -> None:
-        self.dispatch = dispatch
         self._calls: deque[DeferredCall] = deque()
-
-    @property
-    def last_deferred(self) -> DeferredCall:
-        return self._calls[-1]
 
     def apply(self, call: Call) -> Any:
         """Defer or run an operation on this recorder's tensors, and return its result."""
@@ -286,7 +278,7 @@ class Recorder:
         return isinstance(value, StandIn) and value.recorder is self and value.slot.value is None
 
     def make_stand_in(self, template: Tensor, slot: Slot, cls: type[StandIn] = StandIn) -> StandIn:
-        stand_in = Tensor._make_subclass(cls, template, template.requires_grad)
+        stand_in = make_subclass(cls, template)
         vars(stand_in).update(recorder=self, slot=slot, template=template)
         return stand_in
 
@@ -296,19 +288,11 @@ class Recorder:
 
     def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None) -> None:
         """Remember a call, whose result has the given `structure` and a leaf for each slot."""
-        leaves = self._keep_tensors(call.leaves)
+        leaves = [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in call.leaves]
         with DisableTorchFunctionSubclass():
-            autocast = read_autocast(call.tensors[0] if call.tensors else None)
+            autocast = _read_autocast(call.tensors[0] if call.tensors else None)
         has_grad = torch.is_grad_enabled()
         self._calls.append(DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
-
-    def defer_like(self, model: DeferredCall, function: Any, leaves: list[Any], slot: Slot) -> None:
-        """Remember a call with one result, whose arguments have the structure and the modes of an earlier call's."""
-        leaves = self._keep_tensors(leaves)
-        self._calls.append(DeferredCall(function, leaves, model.structure, [slot], None, *model[-2:]))
-
-    def _keep_tensors(self, leaves: list[Any]) -> list[Any]:
-        return [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
 
     def _keep(self, tensor: Any) -> object:
         """Return the operand with which a deferred call will see the values that `tensor` has now."""
@@ -354,7 +338,7 @@ class Recorder:
             self._calls.popleft()
 
 
-def read_autocast(tensor: Tensor | None) -> tuple[str, torch.dtype, bool] | None:
+def _read_autocast(tensor: Tensor | None) -> tuple[str, torch.dtype, bool] | None:
     """Return the current arguments of `torch.autocast` for the device of `tensor` or for the CPU, if it has any."""
     device = "cpu" if tensor is None or tensor.is_cpu else tensor.device.type
     if not _is_autocast_available(device):

@@ -17,28 +17,28 @@ from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
 from operator import attrgetter
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, TensorDataset, default_collate
+from torch.utils.data import IterableDataset, RandomSampler, TensorDataset, default_collate
 
+from loscar._attach.answers import Question, decide
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes, count_samples
 from loscar._attach.deferred.safe_types import describe_layout, describe_type, flatten, is_dense_tensor, unflatten
 from loscar._attach.deferred.stand_in import Call
-from loscar._attach.loading.known_sizes import find_known_sizes, find_sampler
-from loscar._attach.loops.interception import CallSite, call_site
+from loscar._attach.loading.known_sizes import find_known_sizes
 from loscar._attach.loops.loaded_batches import LoadedBatches
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.random_numbers import call_seeded, seed_generators
+from loscar._hooks.frames import CallSite, call_site
+from loscar._hooks.loader import LOADER_CONTROL, NEXT_BATCH, NEXT_INDICES, LoaderEpoch
+from loscar._hooks.patches import Patches
+from loscar._hooks.script_clock import script_clock
 from loscar._sync.splitting.batch_fingerprint import DatasetReader, SampleSelection, digest_indices, has_same_samples
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
-from loscar._torch.script_clock import script_clock
 
 MAX_LATE_LOADS = 8.0
 LATE_LOADS_PER_STAND_IN = 0.1
@@ -91,7 +91,7 @@ class _Source:
     late_loads: float = 0.0
     unloaded: WeakValueDictionary[object, DeferredBatch] = field(default_factory=WeakValueDictionary)
 
-    def learn_from(self, iterator: Any, batch: object, size: int, reload: Callable[[], object]) -> None:
+    def learn_from(self, loader: LoaderEpoch, batch: object, size: int, reload: Callable[[], object]) -> None:
         """Make a loaded batch of `size` samples the template, or find the obstacle to stand-ins."""
         if self.obstacle or (self.is_checked and size != self.size):
             return
@@ -114,15 +114,15 @@ class _Source:
             if describe_layout(*flatten(self.template)) != describe_layout(tensors, structure):
                 self.obstacle = Obstacle("the batches differ in their structure", "give all batches the same tensors")
             elif not self.is_checked:
-                self._check_loader(iterator, batch, reload)
+                self._check_loader(loader, batch, reload)
 
         self.template, self.size = unflatten(map(torch.detach, tensors), structure), size
 
-    def _check_loader(self, iterator: Any, batch: object, reload: Callable[[], object]) -> None:
+    def _check_loader(self, loader: LoaderEpoch, batch: object, reload: Callable[[], object]) -> None:
         self.is_checked = True
-        known_sizes = find_known_sizes(iterator, batch, self.size)
-        self.known_sizes = min(self.known_sizes, known_sizes or KnownSizes.NONE)
-        if known_sizes is None:
+        keeps_samples, known_sizes = find_known_sizes(loader, batch, self.size)
+        self.known_sizes = min(self.known_sizes, known_sizes)
+        if not decide(Question.KEEPS_ALL_SAMPLES, keeps_samples):
             self.obstacle = Obstacle("the `collate_fn` may drop samples or keys", "remove its conditions")
         # Two machines that skip different batches would draw the same samples from a dataset's own generator.
         elif not has_same_samples(batch, reload(), self.template):
@@ -143,9 +143,9 @@ class _Source:
             self.unloaded[key] = batch
         return batch.record(Call(load_late), self.template, self.known_sizes)
 
-    def release_processes(self, iterator: Any) -> None:
+    def release_processes(self, loader: LoaderEpoch) -> None:
         """Load the stand-ins that outlive their epoch, if the loader's processes do not."""
-        if iterator._num_workers and not iterator._persistent_workers:
+        if loader.ends_its_processes:
             batches = list(self.unloaded.values())
             self.unloaded.clear()  # The script has not asked for them, so they do not count as late loads.
             for batch in batches:
@@ -165,7 +165,7 @@ class _Epoch:
         reader_id: The thread that has taken the latest batch, or None if it had turned gradients off.
     """
 
-    sampler: object
+    key: object
     source: _Source
     first_pass: int
     first_step: int
@@ -181,41 +181,28 @@ class _Epoch:
     def is_next_deferred(self) -> bool:
         return bool(self.requests) and self.requests[0].is_deferred
 
-    def loads_here(self, iterator: Any) -> bool:
+    def loads_here(self, loader: LoaderEpoch) -> bool:
         """Return whether the iterator is a standard one without processes."""
-        return self.is_standard and not iterator._num_workers
+        return self.is_standard and not loader.num_processes
 
-    def count_batches(self, iterator: LoaderIterator) -> int:
-        """Return the number of batches, or 0 if it is unknown. A sampler may take long to count them."""
+    def count_batches(self, loader: LoaderEpoch) -> int:
         if self.length is None:
-            self.length = 0
-            with suppress(TypeError, NotImplementedError):
-                self.length = len(iterator)
+            self.length = loader.count_batches()
         return self.length
 
-    def may_draw(self, iterator: Any, loop: Loop | None) -> bool:
+    def may_draw(self, loader: LoaderEpoch, loop: Loop | None) -> bool:
         """Return whether the next indices are due, or can be drawn early without an effect on the script."""
-        window, number = _prefetch_window(iterator), iterator._num_yielded + len(self.requests)
+        window, number = loader.prefetch_window, loader.num_yielded + len(self.requests)
         if not window or len(self.requests) < window:
             return True
         if loop is None or not loop.may_skip or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
             return False
         # A sampler runs further code at its end, which it may reach with the last batch.
-        if not _has_fixed_order(find_sampler(iterator)) or number + 1 >= self.count_batches(iterator):
+        if not _has_fixed_order(loader.sampler) or number + 1 >= self.count_batches(loader):
             return False
         # A batch whose owner is still unknown would be loaded. A later skip shows that the server has decided.
         distance = self.first_pass + number - loop.position.total_passes
         return any(map(loop.will_skip, range(distance, distance + window)))
-
-
-def _prefetch_window(iterator: Any) -> int:
-    """Return how many batches a standard iterator's processes load in advance, or 0 for any other iterator."""
-    return int(_is_standard(iterator) and iterator._num_workers and iterator._num_workers * iterator._prefetch_factor)
-
-
-def _count_free_slots(iterator: Any) -> int:
-    """Return how many more batches the iterator's processes may prefetch."""
-    return _prefetch_window(iterator) - len(iterator._task_info) if _has_running_processes(iterator) else 0
 
 
 def _has_fixed_order(sampler: object) -> bool:
@@ -225,23 +212,14 @@ def _has_fixed_order(sampler: object) -> bool:
     return type(sampler).__module__.partition(".")[0] in ("torch", "accelerate", "transformers")
 
 
-def _is_standard(iterator: object) -> bool:
-    return type(iterator).__module__ == DataLoader.__module__
-
-
-def _has_running_processes(iterator: Any) -> bool:
-    """Return whether the iterator is a standard one whose processes still accept requests."""
-    return iterator._num_workers > 0 and _is_standard(iterator) and not iterator._shutdown
-
-
-def _call_for_script(load: Callable[[Any], Any], iterator: Any) -> Any:
+def _call_for_script(load: Callable[[Any], Any], loader: LoaderEpoch) -> Any:
     with script_clock.running:
-        return load(iterator)
+        return load(loader.iterator)
 
 
-def _can_load_samples(iterator: Any) -> bool:
+def _can_load_samples(loader: LoaderEpoch) -> bool:
     """Return whether `_load_batch` takes any list of indices, and loads it in a process that the dataset expects."""
-    return iterator._auto_collation and (not iterator._num_workers or _has_running_processes(iterator))
+    return loader.forms_batches and (not loader.num_processes or loader.has_running_processes)
 
 
 def _iter_attributes(dataset: object) -> Iterator[dict[str, Any]]:
@@ -253,12 +231,12 @@ def _iter_attributes(dataset: object) -> Iterator[dict[str, Any]]:
             yield from _iter_attributes(part)
 
 
-def _load_unless_stateful(iterator: Any, indices: Any, seed: int) -> Any:
+def _load_unless_stateful(loader: LoaderEpoch, indices: Any, seed: int) -> Any:
     """Return a batch, or None for a dataset with an iterator or a counter, whose samples the loop would then miss."""
-    fields = [(owner, *item) for owner in _iter_attributes(iterator._dataset) for item in owner.items()]
+    fields = [(owner, *item) for owner in _iter_attributes(loader.dataset) for item in owner.items()]
     if any(isinstance(value, Iterator) for _, _, value in fields):
         return None
-    batch = _load_batch(iterator, indices, seed)
+    batch = _load_batch(loader, indices, seed)
     for owner, name, value in fields:
         if isinstance(value, int) and owner.get(name) != value:
             owner[name] = value
@@ -266,24 +244,12 @@ def _load_unless_stateful(iterator: Any, indices: Any, seed: int) -> Any:
     return batch
 
 
-def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
-    """Load a batch out of turn, in one of the iterator's processes if they are running. The seed 0 is a random one."""
+def _load_batch(loader: LoaderEpoch, indices: Any, seed: int = 0) -> Any:
+    """Load a batch out of turn, in one of the loader's processes if they are running. The seed 0 is a random one."""
     seed = seed or secrets.randbits(32)
-    if not _has_running_processes(iterator):
-        fetcher: Any = MapDatasetFetcher(
-            iterator._dataset, iterator._auto_collation, iterator._collate_fn, drop_last=False
-        )
-        return call_seeded(seed, fetcher.fetch, indices)
-    own_task = -seed  # The iterator's tasks count up from 0.
-    iterator._index_queues[0].put((own_task, _Request(indices, seed)))
-    task, batch = iterator._get_data()
-    while task != own_task:  # Store the prefetched batches as the iterator does if they arrive out of order.
-        iterator._task_info[task] += (batch,)
-        iterator._tasks_outstanding -= 1
-        task, batch = iterator._get_data()
-    if isinstance(batch, ExceptionWrapper):
-        batch.reraise()  # type: ignore[no-untyped-call]
-    return batch
+    if loader.has_running_processes:
+        return loader.load_late(_Request(indices, seed), -seed)
+    return call_seeded(seed, loader.make_fetcher(), indices)
 
 
 class BatchLoading:
@@ -300,8 +266,9 @@ class BatchLoading:
         self._sources: WeakKeyDictionary[object, dict[CallSite, _Source]] = WeakKeyDictionary()  # By sampler.
         self._streams: defaultdict[int, dict[object, int]] = defaultdict(dict)  # By the first step of their epochs.
         patches.callback(self._request_deferred)
-        patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
-        patches.replace(LoaderIterator, "__next__", self._on_next_batch)
+        if not LOADER_CONTROL.obstacle:
+            patches.wrap(NEXT_INDICES, self._on_next_indices)
+            patches.wrap(NEXT_BATCH, self._on_next_batch)
 
     def _count_passes(self) -> int:
         """Return the calling thread's training passes, also before joining, which overflows may delay."""
@@ -310,58 +277,57 @@ class BatchLoading:
 
     def find_datasets(self) -> list[DatasetReader]:
         """Return the datasets of the open epochs from which the calling thread takes its training batches."""
-        return [
-            DatasetReader(len(iterator._dataset), partial(_load_unless_stateful, iterator))
-            for iterator, epoch in self._epochs.items()
-            if epoch.reader_id == threading.get_ident() and _can_load_samples(iterator)
-        ]
+        own = [iterator for iterator, epoch in self._epochs.items() if epoch.reader_id == threading.get_ident()]
+        loaders = filter(_can_load_samples, map(LoaderEpoch, own))
+        return [DatasetReader(len(loader.dataset), partial(_load_unless_stateful, loader)) for loader in loaders]
 
-    def _find_epoch(self, iterator: Any) -> _Epoch | None:
-        """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
-        epoch = self._epochs.get(iterator)
-        if epoch is not None and epoch.sampler is iterator._sampler_iter:  # Persistent workers reuse their iterator.
+    def _find_epoch(self, loader: LoaderEpoch) -> _Epoch | None:
+        """Return what is known about the loader's epoch, or None if the indices do not tell what it will yield."""
+        epoch = self._epochs.get(loader.iterator)
+        if epoch is not None and epoch.key is loader.key:
             return epoch
-        dataset = iterator._dataset
+        dataset = loader.dataset
         is_map = isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
-        if not (is_map and getattr(iterator, "_in_order", True)):
+        if not (is_map and loader.is_in_order):
             return None
 
         site = tuple(line for line in call_site() if line[0] != torch.utils.data.dataloader.__file__)
         source = _Source()
         with suppress(TypeError):  # The sampler may be a list.
-            source = self._sources.setdefault(iterator._index_sampler, {}).setdefault(site, source)
-        source.release_processes(iterator)  # The script may have left the previous epoch early.
+            source = self._sources.setdefault(loader.index_sampler, {}).setdefault(site, source)
+        source.release_processes(loader)  # The script may have left the previous epoch early.
 
         # The epoch may be older than the patch.
-        first_pass = self._count_passes() - iterator._num_yielded
-        requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
+        first_pass = self._count_passes() - loader.num_yielded
+        requests = deque([_Request()] * (loader.num_requested - loader.num_yielded))
         first_step = loop.position.steps_taken if (loop := self._get_loop()) else 0
-        is_standard = _is_standard(iterator) and iterator._auto_collation
-        may_be_random = type(dataset) not in (Tensor, TensorDataset) or iterator._collate_fn is not default_collate
-        epoch = self._epochs[iterator] = _Epoch(
-            iterator._sampler_iter, source, first_pass, first_step, requests, is_standard, may_be_random
+        is_standard = loader.is_standard and loader.forms_batches
+        may_be_random = type(dataset) not in (Tensor, TensorDataset) or loader.collate is not default_collate
+        epoch = self._epochs[loader.iterator] = _Epoch(
+            loader.key, source, first_pass, first_step, requests, is_standard, may_be_random
         )
         return epoch
 
-    def _on_next_indices(self, draw: Callable[[LoaderIterator], Any], iterator: Any) -> object:
-        epoch = self._find_epoch(iterator)
+    def _on_next_indices(self, draw: Callable[[Any], Any], iterator: Any) -> object:
+        loader = LoaderEpoch(iterator)
+        epoch = self._find_epoch(loader)
         if epoch is None:
             return draw(iterator)
-        if epoch.requests and epoch.loads_here(iterator):  # `_load_here` has drawn them.
+        if epoch.requests and epoch.loads_here(loader):  # `_load_here` has drawn them.
             return epoch.requests[0].indices
         loop = self._get_loop()
-        if not epoch.may_draw(iterator, loop):
+        if not epoch.may_draw(loader, loop):
             raise StopIteration  # The iterator then loads nothing, and `_load_unless_deferred` asks again.
 
-        request = self._add_request(iterator, epoch, loop, draw(iterator))
+        request = self._add_request(loader, epoch, loop, draw(iterator))
         if request.is_deferred:
             raise StopIteration
         # A loader's process seeds its generators from the request.
-        return request if request.seed and iterator._num_workers else request.indices
+        return request if request.seed and loader.num_processes else request.indices
 
-    def _add_request(self, iterator: Any, epoch: _Epoch, loop: Loop | None, indices: Any) -> _Request:
+    def _add_request(self, loader: LoaderEpoch, epoch: _Epoch, loop: Loop | None, indices: Any) -> _Request:
         """Decide how a batch is loaded. The sampler draws the indices of all batches, to keep their order."""
-        number, source = iterator._num_yielded + len(epoch.requests), epoch.source
+        number, source = loader.num_yielded + len(epoch.requests), epoch.source
         request = _Request(indices)
         if source.is_training and epoch.is_standard and hasattr(indices, "__len__"):
             # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
@@ -371,16 +337,16 @@ class BatchLoading:
                 and loop is not None
                 and loop.will_skip(epoch.first_pass + number - loop.position.total_passes)
             )
-            request = _Request(indices, self._choose_seed(iterator, epoch, number, indices), is_deferred)
+            request = _Request(indices, self._choose_seed(loader, epoch, number, indices), is_deferred)
         epoch.requests.append(request)
         return request
 
-    def _choose_seed(self, iterator: Any, epoch: _Epoch, number: int, indices: Any) -> int:
+    def _choose_seed(self, loader: LoaderEpoch, epoch: _Epoch, number: int, indices: Any) -> int:
         """Return the seed with which every machine loads the epoch's batch of this `number`."""
         if epoch.stream is None:
             # Two loaders may read the same indices side by side, to get two views of each sample. Their augmentation
             # differs, unless the script has given their processes equal seeds, as for images and their masks.
-            origin = iterator._base_seed if iterator._num_workers else object()
+            origin = loader.base_seed if loader.num_processes else object()
             streams = self._streams[epoch.first_step]
             epoch.stream = streams.setdefault(origin, len(streams))
         if not epoch.may_be_random:
@@ -388,100 +354,104 @@ class BatchLoading:
         batch_key = torch.initial_seed(), epoch.first_step, epoch.stream, number, digest_indices(indices)
         return 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
 
-    def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
-        batches, epoch, loop = self._batches, self._find_epoch(iterator), self._get_loop()
-        batches.dataset = iterator._dataset
+    def _on_next_batch(self, load: Callable[[Any], Any], iterator: Any) -> Any:
+        loader = LoaderEpoch(iterator)
+        batches, epoch, loop = self._batches, self._find_epoch(loader), self._get_loop()
+        batches.dataset = loader.dataset
         if epoch is None:
             request, batch = _Request(), load(iterator)
         else:
             with script_clock.paused:
-                request, batch = self._take_batch(load, iterator, epoch, loop)
+                request, batch = self._take_batch(load, loader, epoch, loop)
             epoch.reader_id = threading.get_ident() if torch.is_grad_enabled() else None
         batches.has_loaded |= torch.is_grad_enabled()
         if loop is not None and torch.is_grad_enabled():
             batches.batch = batch
             batches.samples = batches.position = None
             if epoch is not None:
-                reload = partial(_load_batch, iterator)
+                reload = partial(_load_batch, loader)
                 epoch.yielded.appendleft(request.indices)
-                num_ahead = max(0, epoch.first_pass + iterator._num_yielded - 1 - loop.position.total_passes)
+                num_ahead = max(0, epoch.first_pass + loader.num_yielded - 1 - loop.position.total_passes)
                 next_indices = epoch.yielded[num_ahead] if num_ahead < len(epoch.yielded) else None
                 batches.samples = SampleSelection(
                     request.indices,
-                    len(iterator._dataset),
+                    len(loader.dataset),
                     reload,
                     next_indices,
-                    begins_epoch=iterator._num_yielded == 1,
+                    begins_epoch=loader.num_yielded == 1,
                 )
-                if length := epoch.count_batches(iterator):
-                    batches.position = iterator._num_yielded - 1, length
+                if length := epoch.count_batches(loader):
+                    batches.position = loader.num_yielded - 1, length
                     batches.first_pass = epoch.first_pass
         return batch
 
     def _take_batch(
-        self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch, loop: Loop | None
+        self, load: Callable[[Any], Any], loader: LoaderEpoch, epoch: _Epoch, loop: Loop | None
     ) -> tuple[_Request, Any]:
         """Return the epoch's next request, and its batch or a stand-in for that batch."""
-        if iterator._num_yielded and not epoch.source.is_training:
+        if loader.num_yielded and not epoch.source.is_training:
             epoch.source.is_training = self._count_passes() > epoch.first_pass
         started_s = time.perf_counter()
-        if epoch.loads_here(iterator):
-            request, batch = self._load_here(load, iterator, epoch, loop)
+        if epoch.loads_here(loader):
+            request, batch = self._load_here(load, loader, epoch, loop)
         else:
-            request, batch = self._load_unless_deferred(load, iterator, epoch)
-        reload = partial(_load_batch, iterator, request.indices, request.seed)
+            request, batch = self._load_unless_deferred(load, loader, epoch)
+        reload = partial(_load_batch, loader, request.indices, request.seed)
         if request.is_deferred:
-            return request, epoch.source.make_stand_in(reload, needs_processes=iterator._num_workers > 0)
+            return request, epoch.source.make_stand_in(reload, needs_processes=loader.num_processes > 0)
         if request.seed and loop is not None and loop.may_skip:
             if (splitter := loop.splitter) is not None and not epoch.source.obstacle:
                 splitter.tell(lambda work: work.timer.record_loading(time.perf_counter() - started_s))
-            epoch.source.learn_from(iterator, batch, len(request.indices), reload)
+            epoch.source.learn_from(loader, batch, len(request.indices), reload)
             loop.skipping_cost.loading = epoch.source.obstacle or loop.skipping_cost.loading
         return request, batch
 
     def _load_here(
-        self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch, loop: Loop | None
+        self, load: Callable[[Any], Any], loader: LoaderEpoch, epoch: _Epoch, loop: Loop | None
     ) -> tuple[_Request, Any]:
         """Return the next request of an iterator without processes, and its batch unless that is deferred."""
         with script_clock.running:
-            indices = next(iterator._sampler_iter)
-        request = self._add_request(iterator, epoch, loop, indices)
+            indices = loader.draw()
+        request = self._add_request(loader, epoch, loop, indices)
         try:
             if request.is_deferred:
-                iterator._num_yielded += 1
+                loader.skip()
                 return request, None
             if request.seed and epoch.may_be_random:
-                return request, call_seeded(request.seed, partial(_call_for_script, load), iterator)
-            return request, _call_for_script(load, iterator)
+                return request, call_seeded(request.seed, partial(_call_for_script, load), loader)
+            return request, _call_for_script(load, loader)
         finally:
             epoch.requests.clear()
 
-    def _load_unless_deferred(self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch) -> tuple[_Request, Any]:
+    def _load_unless_deferred(
+        self, load: Callable[[Any], Any], loader: LoaderEpoch, epoch: _Epoch
+    ) -> tuple[_Request, Any]:
         requests, batch = epoch.requests, None
         if not requests:  # An iterator with processes draws ahead, so its epoch is over.
-            epoch.source.release_processes(iterator)
+            epoch.source.release_processes(loader)
         try:
             if not epoch.is_next_deferred:
-                batch = _call_for_script(load, iterator)
+                batch = _call_for_script(load, loader)
         except StopIteration:
             if not epoch.is_next_deferred:
                 raise
         finally:
             request = requests.popleft() if requests else _Request()
-            iterator._num_yielded += request.is_deferred
+            if request.is_deferred:
+                loader.skip()
             num_drawn = -1
-            while len(requests) > num_drawn and _count_free_slots(iterator):
+            while len(requests) > num_drawn and loader.num_free_slots:
                 num_drawn = len(requests)
-                iterator._try_put_index()
+                loader.prefetch()
         return request, batch
 
     def _request_deferred(self) -> None:
         """Let the iterators load their deferred batches after all, because the script may continue to use them."""
         for iterator, epoch in self._epochs.items():
-            deferred = [request.indices for request in epoch.requests if request.is_deferred]
-            if deferred:
-                iterator._sampler_iter = chain(deferred, iterator._sampler_iter)
-                for _ in range(_count_free_slots(iterator)):
-                    iterator._try_put_index()
+            if deferred := [request.indices for request in epoch.requests if request.is_deferred]:
+                loader = LoaderEpoch(iterator)
+                loader.put_back(deferred)
+                for _ in range(loader.num_free_slots):
+                    loader.prefetch()
         self._sources.clear()
         self._get_loop = lambda: None  # The session keeps `find_datasets`, which must not keep the loop's model alive.

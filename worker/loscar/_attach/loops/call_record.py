@@ -1,15 +1,13 @@
 """Records the sequence of a loop's calls, and decides which of its steps take the fast path.
 
 The *general path* finds out what a script does. It walks the call stack for the loops around a step and for wrapped
-optimizers, looks for new optimizers, modules and backward calls, and notifies all listeners of optimizer steps. These
-results depend only on where a call comes from. So the general path records which call has followed which, and a step
+optimizers, and looks for new optimizers, modules and backward calls. These results
+depend only on where a call comes from. So the general path records which call has followed which, and a step
 takes the *fast path* as long as each of its calls has followed the previous one before. The first call that has not
 returns the step to the general path, before that call runs.
 
-Both paths share the loop's state and the code that assigns, skips, scales and counts a step, so a step can change its
-path at any call. On the fast path, `replay.fast_path` takes a plain loop's model calls and tensor operations. An
-optimizer's step reaches only the *guards*: the listeners that look for what no call shows, such as an edit of the
-weights.
+Both paths run the same code to assign, skip, replay, scale and count a step. The fast path only leaves out these
+searches, so a step can change its path at any call.
 
 Some checks read all weights or all modules, or wait for a GPU. They run only in *audits*, which take the general path:
 
@@ -29,8 +27,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from loscar._attach.loops.interception import CallSite, call_site, describe_site
-from loscar._torch.optimizer_hooks import find_enclosing_optimizers
+from loscar._hooks.frames import CallSite, call_site, describe_site
+from loscar._hooks.optimizer import find_enclosing_optimizers
 from loscar_core.split_work.micro_batches import AUDIT_INTERVAL_STEPS, NUM_FIRST_STEPS
 
 log = logging.getLogger("loscar.worker")
@@ -95,12 +93,6 @@ class CallRecord:
         else:
             self._steps_until_audit = AUDIT_INTERVAL_STEPS - 1
 
-    @property
-    def latest_call(self) -> _LoopCall:
-        """The call that the script is making, which begins with its site. Each call is another object."""
-        assert self._previous is not None
-        return self._previous
-
     def follow_call(self, site: CallSite, *optimizer: weakref.ref[Optimizer]) -> bool:
         """Compare the script's next call with the record, and return whether that call is on the fast path."""
         call = site, *optimizer
@@ -108,13 +100,6 @@ class CallRecord:
         if pair not in self._pairs:
             self._leave(pair)
         return self.is_fast
-
-    def try_follow(self, site: CallSite) -> bool:
-        """Follow a call and return True if it is on the fast path. Otherwise leave that call to `follow_call`."""
-        if not self.is_fast or (self._previous, call := (site,)) not in self._pairs:
-            return False
-        self._previous = call
-        return True
 
     def follow_step(self, optimizer: Optimizer) -> bool:
         """Like `follow_call`, for a step of any optimizer that the training thread is about to take."""
@@ -125,7 +110,7 @@ class CallRecord:
         self.is_fast = False
         site, *optimizer = pair[1]
 
-        # The listeners must tell each inner step from its outer one, which only the general path can do.
+        # The observers must tell each inner step from its outer one, which only the general path can do.
         if optimizer and find_enclosing_optimizers():
             self._reason = "the script's optimizer calls the `step` of another optimizer or of its parent class"
             return

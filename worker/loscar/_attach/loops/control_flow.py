@@ -6,12 +6,11 @@ The answer is no only if that follows from the function's code and the current v
 from __future__ import annotations
 
 import ast
-import dis
 import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Flag, auto
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any
 
 from loscar._attach.loops.script_source import (
@@ -22,15 +21,13 @@ from loscar._attach.loops.script_source import (
     find_scope,
     list_source_files,
     read_scalar,
-    read_variables,
     walk_scope,
 )
+from loscar._hooks.frames import read_variables
 
 EXIT_FUNCTIONS = "exit", "quit", "sys.exit", "os._exit"
 
 _BLOCKS = "body", "handlers", "orelse", "finalbody"
-_ENDS_FLOW = "RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"
-_ALWAYS_JUMPS = "JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"
 
 
 class _Flow(Flag):
@@ -262,37 +259,3 @@ def _find_jumps(statement: ast.AST) -> _Flow:
     for child in children:
         flow |= _Flow.LEAVES if isinstance(child, ast.expr) else _find_jumps(child)
     return flow
-
-
-# --- Functions without a source -----------------------------------------------------------------------------
-
-
-def find_line_numbers(code: CodeType) -> dict[int, int | None]:
-    """Return the line of each offset in a function's bytecode."""
-    return {offset: line for start, stop, line in code.co_lines() for offset in range(start, stop)}
-
-
-@functools.lru_cache(maxsize=256)
-def find_later_lines(code: CodeType, offset: int, barriers: frozenset[int]) -> set[int | None]:
-    """Return the lines that can begin after the instruction at `offset`, without passing any line in `barriers`."""
-    instructions = list(dis.get_instructions(code))
-    indices = {instruction.offset: index for index, instruction in enumerate(instructions)}
-    lines = find_line_numbers(code)
-    pending = [max(index for start, index in indices.items() if start <= offset)]
-    visited: set[int] = set()
-    later_lines = set()
-    while pending:
-        index = pending.pop()
-        instruction = instructions[index]
-        if index in visited or lines.get(instruction.offset) in barriers or instruction.opname in _ENDS_FLOW:
-            continue
-        visited.add(index)
-        successors = [] if instruction.opname in _ALWAYS_JUMPS else [index + 1]
-        if instruction.opcode in (*dis.hasjrel, *dis.hasjabs):
-            successors.append(indices[instruction.argval])
-        for successor in successors:
-            line = lines.get(instructions[successor].offset)
-            if successor < index or line != lines.get(instruction.offset):
-                later_lines.add(line)
-        pending += successors
-    return later_lines

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 import torch
 
+from loscar._attach.answers import Question, decide
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.model_uses import ModelUseWatcher
@@ -88,7 +89,7 @@ class EndDetector(ModelUseWatcher):
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
         step, expected_steps = self._position.step, self._splitter.expected_steps
         is_expected_end = is_save and step == expected_steps and not self._position.num_pending_computed
-        if is_expected_end or not self.loops.may_step_again():
+        if is_expected_end or not decide(Question.STEPS_AGAIN, self.loops.steps_again()):
             self.is_between_passes = self._awaits_backward = False
             with torch.inference_mode(mode=False):
                 self._script.end_loop()
@@ -122,7 +123,8 @@ class EndDetector(ModelUseWatcher):
         position = self._batches.position
         if position is not None:  # A script may load ahead of its passes, as Accelerate does.
             position = min(position[0], self._position.total_passes - self._batches.first_pass), position[1]
-        return self._splitter.expected_steps is None and self.loops.is_last_iteration(position)
+        is_open_ended = self._splitter.expected_steps is None
+        return is_open_ended and decide(Question.IS_LAST_ITERATION, self.loops.is_last_iteration(position))
 
     def await_backward(self) -> None:
         """Record that a pass has begun with a call of the model."""

@@ -18,6 +18,8 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+from loscar._attach import answers
+from loscar._attach.answers import Answer, Question
 from loscar._attach.loops.control_flow import EXIT_FUNCTIONS, decide
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_source import (
@@ -32,10 +34,10 @@ from loscar._attach.loops.script_source import (
     parse,
     read_scalar,
     read_value,
-    read_variables,
     script_frames,
     walk_scope,
 )
+from loscar._hooks.frames import read_variables
 
 OBSERVATION_S = 15.0
 """An endless loop skips its steps for this long, in which it usually evaluates and saves the final model."""
@@ -83,10 +85,10 @@ class EndlessLoopCheck:
         self._earlier_operands = dict(self._operands)
         self._loops.record_step()
         loops = (pair for pair in self._loops.running_loops() if not is_library_code(pair[1].f_code))
-        verdicts = [self._is_endless(loop.node, frame) for loop, frame in loops]
+        verdicts = [answers.decide(Question.IS_ENDLESS, self._is_endless(loop.node, frame)) for loop, frame in loops]
         return all(gather(any(verdicts))) and self._num_steps > 1
 
-    def _is_endless(self, loop: Any, frame: FrameType) -> bool:
+    def _is_endless(self, loop: Any, frame: FrameType) -> Answer:
         filename, variables = frame.f_code.co_filename, read_variables(frame)
         increments = (node.target for node in ast.walk(parse(filename)) if isinstance(node, ast.AugAssign))
         counters = find_assigned([loop, *increments])
@@ -129,7 +131,9 @@ class EndlessLoopCheck:
 
         # A script's author puts code after a loop only if the loop ends.
         prospect = max(prospects)
-        return prospect is _Prospect.NEVER or (prospect is _Prospect.UNKNOWN and not _has_later_code(loop, frame))
+        if prospect is _Prospect.UNKNOWN and _has_later_code(loop, frame):
+            return Answer.UNKNOWN
+        return Answer.of(prospect is not _Prospect.APPROACHING)
 
     def _judge_condition(
         self,

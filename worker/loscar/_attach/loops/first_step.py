@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
-from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.script_source import Line, current_stack
+from loscar._hooks.frames import CallSite, call_site, module_depth
 
 
 @dataclass(frozen=True, slots=True)

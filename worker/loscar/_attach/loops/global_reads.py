@@ -7,15 +7,13 @@ model in, and the next training pass swaps it out. The training thread owns thes
 
 from __future__ import annotations
 
-import sys
 from itertools import islice
 
 from torch import nn
 
-from loscar._attach.loops.interception import is_called_from
+from loscar._hooks.frames import is_called_from, iter_callers
+from loscar._hooks.modules import set_observing
 from loscar._sync.group import Group
-from loscar._torch.frames import iter_frames
-from loscar._torch.module_calls import set_observing
 
 PURE_READS = frozenset({"state_dict", "__getstate__", "eval"})
 NON_READS = frozenset({"named_children", "load_state_dict", "reset_running_stats"})
@@ -75,5 +73,5 @@ class GlobalReads:
 
 
 def _is_clearing_gradients() -> bool:
-    frames = islice(iter_frames(sys._getframe()), MAX_ZERO_GRAD_DEPTH)
+    frames = islice(iter_callers(), MAX_ZERO_GRAD_DEPTH)
     return any(frame.f_code is nn.Module.zero_grad.__code__ for frame in frames)

@@ -21,7 +21,6 @@ from torch.optim import Optimizer
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.end_detector import EndDetector
-from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.plateau_schedule import PlateauSchedule
 from loscar._attach.loops.skipping_cost import SkippingCost
@@ -29,10 +28,11 @@ from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.splitting.local_state import LocalState
 from loscar._attach.splitting.splitter import Splitter
+from loscar._hooks.frames import CallSite
+from loscar._hooks.script_clock import script_clock
 from loscar._sync.splitting.batch_fingerprint import MicroBatch, has_tensors
 from loscar._sync.splitting.work_splitting import ASK_REMEDY, cannot_split_error
 from loscar._sync.worker import Worker
-from loscar._torch.script_clock import script_clock
 from loscar_core.project import file_watcher
 from loscar_core.project.earlier_files import restore_skipped_files
 from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS

@@ -11,7 +11,6 @@ The training thread owns these objects.
 from __future__ import annotations
 
 import ast
-import dis
 import operator
 import sys
 from collections.abc import Sequence
@@ -22,7 +21,8 @@ from typing import Any
 
 import torch
 
-from loscar._attach.loops.control_flow import SourceFlow, find_later_lines, find_line_numbers
+from loscar._attach.answers import Answer
+from loscar._attach.loops.control_flow import SourceFlow
 from loscar._attach.loops.script_source import (
     Line,
     LoopNode,
@@ -36,11 +36,11 @@ from loscar._attach.loops.script_source import (
     list_lines,
     nodes_around,
     read_value,
-    read_variables,
     script_frames,
     walk_scope,
 )
-from loscar._torch.frames import iter_frames
+from loscar._hooks.bytecode import find_calling_lines, find_later_lines
+from loscar._hooks.frames import iter_callers, read_variables
 
 
 class TrainingLoop:
@@ -145,12 +145,7 @@ class _SteppingFunction:
     def add_step_line(self, line: int, callees: set[str]) -> None:
         """Record that `line` has led to a step through one of the functions named `callees`."""
         if not self.has_source:
-            lines = find_line_numbers(self.code)
-            for instruction in dis.get_instructions(self.code):
-                is_counter = instruction.argval == "step" and instruction.opname not in ("LOAD_ATTR", "LOAD_METHOD")
-                if instruction.opname.startswith("LOAD") and str(instruction.argval) in callees and not is_counter:
-                    self.step_lines.add(lines[instruction.offset] or line)
-            self.step_lines.add(line)
+            self.step_lines |= {line, *find_calling_lines(self.code, callees)}
             return
 
         filename = self.code.co_filename
@@ -258,7 +253,7 @@ class TrainingLoops:
         if self._innermost is None:
             return False
         frame_id, node = self._innermost
-        return any(contains(node, frame.f_lineno) for frame in iter_frames(sys._getframe(1)) if id(frame) == frame_id)
+        return any(contains(node, frame.f_lineno) for frame in iter_callers() if id(frame) == frame_id)
 
     def outermost_range(self, *, accumulates: bool) -> range | None:
         """Return the range of the outermost loop around the current step, unless it may count micro-batches."""
@@ -290,19 +285,20 @@ class TrainingLoops:
             fraction = (position[0] + fraction) / position[1]
         return fraction if loops else None
 
-    def is_last_iteration(self, loader_position: tuple[int, int] | None) -> bool:
+    def is_last_iteration(self, loader_position: tuple[int, int] | None) -> Answer:
         """Return whether the loops around the caller are in their last iterations, and no other training follows."""
         loops = self.running_loops()
         if not (loops and self.has_source):
-            return False
+            return Answer.UNKNOWN
         innermost, inner_frame = loops[0]
-        if self.completed_fraction(loader_position if innermost.reads_loader(inner_frame) else None) != 1:
-            return False
+        fraction = self.completed_fraction(loader_position if innermost.reads_loader(inner_frame) else None)
+        if fraction != 1:
+            return Answer.UNKNOWN if fraction is None else Answer.NO
         for function, frame in dropwhile(lambda pair: pair[1] is not inner_frame, self._stepping_frames()):
             loop_ends = (loop.node.end_lineno for loop in function.enclosing_loops(frame))
             if max(function.step_lines) > max(loop_ends, default=function.end_of_call(frame.f_lineno)):
-                return False
-        return True
+                return Answer.UNKNOWN  # A later line may take further steps.
+        return Answer.YES
 
     def is_before_step(self) -> bool:
         """Return whether the caller's line precedes an optimizer step in its function, as a training pass does."""
@@ -310,11 +306,12 @@ class TrainingLoops:
             frame.f_lineno <= max(function.step_lines) for function, frame in self._stepping_frames()[:1]
         )
 
-    def may_step_again(self) -> bool:
-        """Return False if the lines that have taken optimizer steps cannot be reached from the caller anymore."""
-        if sys.exc_info()[1] is not None or not self.has_loop:  # A failing script must not end the run.
-            return True
+    def steps_again(self) -> Answer:
+        """Return whether the lines that have taken optimizer steps can still be reached from the caller."""
+        if sys.exc_info()[1] is not None or not self.has_loop:  # A failing script may retry.
+            return Answer.UNKNOWN
         frames = self._stepping_frames()
-        return any(function.is_at_step(frame) for function, frame in frames[:1]) or any(
-            function.may_reach_step(frame) for function, frame in frames
-        )
+        if any(function.is_at_step(frame) for function, frame in frames[:1]):
+            return Answer.YES
+        # A path to a step may depend on conditions that are not known yet.
+        return Answer.UNKNOWN if any(function.may_reach_step(frame) for function, frame in frames) else Answer.NO

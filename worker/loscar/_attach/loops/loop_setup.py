@@ -12,8 +12,8 @@ from loscar._attach.loops.first_step import FirstStep
 from loscar._attach.loops.loaded_batches import LoadedBatches
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.splitting.splitter import Splitter
+from loscar._hooks.patches import Patches
 from loscar._sync.worker import Worker
-from loscar._torch.patches import Patches
 
 
 class Script(Protocol):

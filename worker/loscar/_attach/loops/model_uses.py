@@ -8,35 +8,23 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial, wraps
-from itertools import islice
-from types import FrameType
+from functools import partial
 from typing import Any
 
-import torch
-from torch import nn
-
-from loscar._attach.loops.interception import is_called_from
 from loscar._attach.loops.loop_end import TrainingLoops
+from loscar._hooks.files import MODEL_WRITERS, TORCH_SAVE
+from loscar._hooks.frames import is_called_from
+from loscar._hooks.modules import watch_direct_uses, watch_methods
+from loscar._hooks.patches import Patches
 from loscar._sync.worker import Worker
-from loscar._torch.frames import iter_frames
 from loscar._torch.last_saves import LastSaves
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import NormBase, disable_dynamo
-from loscar._torch.weight_files import MODEL_WRITERS
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
-
-NUM_RECURSIVE_ARGUMENTS = 4
-
-MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
-"""The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
 
 OWN_USERS = "loscar._sync.", "loscar._torch.flat_model", "loscar._attach.attach", "loscar._attach.process."
 """The modules that read a model without the script, as they do when it has failed."""
@@ -96,19 +84,10 @@ class ModelUseWatcher(ABC):
 
     def watch(self, patches: Patches) -> None:
         """Observe the uses of all modules until `patches` is closed."""
-        for name in MODEL_READERS:
-            self._watch_reads(nn.Module, name, patches)
-        self._watch_reads(NormBase, "reset_running_stats", patches)  # Or the final model would undo the reset.
-        for owner, name in MODEL_WRITERS:
-            patches.replace(owner, name, partial(self._on_write, owner is torch))
-
-        patches.replace(nn.Parameter, "detach", self._on_direct_use)
-        patches.replace(torch.set_grad_enabled, "__init__", self._on_direct_use)  # `no_grad` calls it.
-        patches.replace(torch.inference_mode, "__enter__", self._on_direct_use)
-        data: Any = torch.Tensor.data
-        read, write = (disable_dynamo(partial(self._on_direct_use, use)) for use in (data.__get__, data.__set__))
-        nn.Parameter.data = property(read, write)  # type: ignore[assignment]
-        patches.callback(delattr, nn.Parameter, "data")
+        watch_methods(lambda: self._may_have_ended, self._on_method, patches)
+        watch_direct_uses(self._on_direct_use, patches)
+        for writer in MODEL_WRITERS:
+            patches.wrap(writer, partial(self._on_write, writer is TORCH_SAVE))
 
     def _on_direct_use(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Look for the end only where it is likely, because a step may make thousands of these calls."""
@@ -119,23 +98,9 @@ class ModelUseWatcher(ABC):
             self.on_use("")
         return function(*args, **kwargs)
 
-    def _watch_reads(self, owner: type, name: str, patches: Patches) -> None:
-        """Call `on_read` before a method of any module. A function of `Patches` would break a compiled graph."""
-        method = getattr(owner, name)
-
-        @wraps(method)
-        def read(*args: Any, **kwargs: Any) -> Any:
-            # `named_modules` calls itself for each submodule, and only these calls have so many arguments.
-            if len(args) < NUM_RECURSIVE_ARGUMENTS and not torch.compiler.is_compiling() and self._may_have_ended:
-                caller = sys._getframe(1)
-                is_recursive = caller.f_code is method.__code__ or _is_in_recursive_conversion(caller)
-                if not is_recursive:
-                    self.on_read(is_save=name in ("state_dict", "__getstate__"))
-                    self.on_use(name)
-            return method(*args, **kwargs)
-
-        setattr(owner, name, read)
-        patches.callback(setattr, owner, name, method)
+    def _on_method(self, name: str) -> None:
+        self.on_read(is_save=name in ("state_dict", "__getstate__"))
+        self.on_use(name)
 
     def _on_write(self, is_pickle: bool, write: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
         self.on_read(is_save=True)
@@ -165,10 +130,3 @@ class ModelUseWatcher(ABC):
             "the script has saved its model before the end of its training was visible, so these files lack the other "
             "workers' last updates"
         ).with_hint(f"use the run's final model, and next time {self._remedy}")
-
-
-def _is_in_recursive_conversion(frame: FrameType) -> bool:
-    """Return whether `frame` belongs to a submodule's part of a call such as `model.train()` or `model.to()`."""
-    # A model that overrides `train` calls `super().train()`, so equal names would not prove a recursion.
-    callers = [caller.f_code for caller in islice(iter_frames(frame), 1, 3)]
-    return callers in ([nn.Module.train.__code__] * 2, [nn.Module._apply.__code__] * 2)

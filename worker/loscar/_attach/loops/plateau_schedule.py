@@ -18,8 +18,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.splitter import Splitter
-from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.patches import Patches
+from loscar._hooks.optimizer import PLATEAU_STEP, parameters_of
+from loscar._hooks.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.split_work.rate_decisions import MAX_RATE_CHANGES, RateChange, RateDecisions
 
@@ -50,7 +50,7 @@ class PlateauSchedule:
 
     def watch(self, patches: Patches, schedulers: Iterable[object]) -> None:
         """Intercept the steps of these and of all later schedulers until `patches` is closed."""
-        patches.replace(ReduceLROnPlateau, "step", self._on_step)
+        patches.wrap(PLATEAU_STEP, self._on_step)
         for scheduler in schedulers:
             if isinstance(scheduler, ReduceLROnPlateau):
                 self._register(scheduler)

@@ -22,7 +22,7 @@ from types import CodeType, FrameType, FunctionType
 from torch import nn
 
 from loscar._attach.loops.script_source import is_library_code
-from loscar._torch.frames import iter_frames
+from loscar._hooks.frames import iter_callers
 
 Flows = dict[str, set[str]]
 """For each written variable, the names from which it is computed. `RESULT` has the names that are read otherwise."""
@@ -154,7 +154,7 @@ def iter_loop_flows() -> Iterator[Flows]:
 
 def _iter_script_frames() -> Iterator[FrameType]:
     """Yield the script's running frames, innermost first, without those of a program that runs the script."""
-    for frame in iter_frames(sys._getframe()):
+    for frame in iter_callers():
         # A library may execute its own file with new global variables, which then look like those of a script.
         is_main = frame.f_globals.get("__name__") == "__main__"
         if is_main or (is_script_scope(frame.f_globals) and not is_library_code(frame.f_code)):

@@ -13,10 +13,10 @@ from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import POSITION_KEY
 from loscar._attach.splitting.splitter import Splitter
+from loscar._hooks.files import MODEL_WRITERS
+from loscar._hooks.patches import Patches
 from loscar._sync.splitting.work_splitting import cannot_split_error
 from loscar._sync.worker import Worker
-from loscar._torch.patches import Patches
-from loscar._torch.weight_files import MODEL_WRITERS
 from loscar_core.split_work.micro_batches import behind_run_error
 from loscar_core.system.log_handler import KEY_FACT
 
@@ -64,8 +64,8 @@ class RestartState:
             else:
                 log.info("catching up: the script skips the steps that the run has already trained", extra=KEY_FACT)
 
-        for owner, name in MODEL_WRITERS:
-            patches.replace(owner, name, self._on_write)
+        for writer in MODEL_WRITERS:
+            patches.wrap(writer, self._on_write)
         patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
         for module in self._fsdp_modules[:1]:  # Each rank must label its own shards, although only one may write.
             patches.callback(module.register_state_dict_pre_hook(self._record_position).remove)

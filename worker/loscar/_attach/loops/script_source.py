@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import ast
 import functools
-import inspect
 import linecache
 import math
 import operator
 import os
-import sys
 import sysconfig
 import time
-from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import takewhile
@@ -22,7 +19,7 @@ from typing import Any
 
 import torch
 
-from loscar._torch.frames import iter_frames
+from loscar._hooks.frames import iter_callers, read_variables
 
 Line = tuple[CodeType, int]
 LoopNode = ast.For | ast.While | ast.ListComp | ast.GeneratorExp
@@ -45,18 +42,7 @@ _FUNCTIONS |= {"min": lambda *values: min(values), "max": lambda *values: max(va
 
 def script_frames() -> list[FrameType]:
     """Return the running frames, innermost first, without the frames of PyTorch and LOSCAR."""
-    stack = iter_frames(sys._getframe(1))
-    return [frame for frame in stack if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
-
-
-def read_variables(frame: FrameType) -> ChainMap[str, Any]:
-    """Return a frame's variables. Before Python 3.13, that leaves a snapshot which would keep their tensors alive."""
-    snapshot = frame.f_locals
-    variables = dict(snapshot)
-    is_snapshot = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_snapshot and sys.getrefcount(snapshot) <= 3:  # Otherwise the script holds the result of `locals()`.
-        snapshot.clear()
-    return ChainMap(variables, frame.f_globals)
+    return [frame for frame in iter_callers() if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
 
 
 def current_stack() -> list[Line]:

@@ -2,7 +2,7 @@
 
 The search follows everything that a model refers to: attributes, containers, helper objects, hooks, and the global and
 enclosed variables of the script's code. It omits only what is known to be no part of the computation. An iterator hides
-its position, so it counts as changed in every pass. The training thread owns these objects.
+its position, so whether it changes is unknown. The training thread owns these objects.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from loscar._attach.answers import Answer, Question, decide
 from loscar._attach.loops import read_names
 from loscar._attach.loops.read_names import Flows
-from loscar._torch.private_api import pytree
+from loscar._hooks.tensors import pytree
 
 MAX_SEARCHED_ITEMS = 256
 """A longer container holds data. All of its items are compared, but only so many of the last ones are searched."""
@@ -72,9 +73,12 @@ class _Variable:
     versions: list[tuple[Tensor, int]] = field(default_factory=list)
     samples: list[Tensor] = field(default_factory=list)
     has_arrays: bool = False
+    has_iterator: bool = False
 
-    def equals(self, other: _Variable) -> bool:
-        return self.marks == other.marks and all(map(torch.equal, self.samples, other.samples))
+    def differs_from(self, other: _Variable) -> Answer:
+        if self.marks != other.marks or not all(map(torch.equal, self.samples, other.samples)):
+            return Answer.YES
+        return Answer.UNKNOWN if self.has_iterator else Answer.NO
 
 
 class Change(NamedTuple):
@@ -114,7 +118,6 @@ class ModuleState:
         self._variables: dict[str, _Variable] = {}
         self._functions: list[FunctionType] = []  # Hooks, and the script's functions that are no methods.
         self._script_classes: list[type] = []
-        self._has_iterator = False
         self._seen: dict[int, object] = {}
         self._unsearched: deque[tuple[str, Any, tuple[type, ...]]] = deque()
 
@@ -158,8 +161,7 @@ class ModuleState:
         elif issubclass(cls, _UNSEARCHED_TYPES) or _is_unsearched(cls):
             variable.marks.append(id(value))
         elif issubclass(cls, Iterator) and not cls.__dictoffset__:  # One that is written in Python shows its state.
-            variable.marks.append(object())
-            self._has_iterator = True
+            variable.has_iterator = True
         else:
             variable.marks.append(id(value))
             self._add_object(path, value, variable.owners)
@@ -282,7 +284,7 @@ class ModuleState:
         read_by: dict[tuple[type, ...], set[str]] = {}
         for path, variable in self._variables.items():
             previous = earlier._variables.get(path, _Variable((), ()))
-            if variable.equals(previous):
+            if not decide(Question.CHANGES_VARIABLE, variable.differs_from(previous)):
                 continue
             if variable.owners not in read_by:
                 common_flows = common_flows or [*self._iter_script_flows(), *read_names.iter_loop_flows()]
@@ -296,11 +298,13 @@ class ModuleState:
                 changes[path] = Change(is_read, variable.has_arrays, variable.is_buffer, constant)
         return changes
 
-    def may_keep_state(self) -> bool:
+    def keeps_state(self) -> Answer:
         """Return whether the script's code writes any variable that it reads. This needs no forward pass."""
         all_flows = list(self._iter_script_flows())
         written = set().union(*all_flows) & {name for variable in self._variables.values() for name in variable.names}
-        return self._has_iterator or bool(written & read_names.find_read_names(all_flows) - {read_names.RESULT})
+        if written & read_names.find_read_names(all_flows) - {read_names.RESULT}:
+            return Answer.YES
+        return Answer.UNKNOWN if any(variable.has_iterator for variable in self._variables.values()) else Answer.NO
 
     def tensors_of(self, path: str) -> list[Tensor]:
         return [tensor for tensor, _ in self._variables[path].versions] if path in self._variables else []

@@ -16,21 +16,16 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim import Optimizer
 
+from loscar._attach.answers import Answer, Question, decide
 from loscar._attach.loops.global_reads import GlobalReads
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.loop_setup import Script
 from loscar._attach.loops.model_uses import ModelUseWatcher
-from loscar._attach.loops.script_source import (
-    callee_name,
-    is_library_code,
-    nodes_around,
-    read_value,
-    read_variables,
-    script_frames,
-)
+from loscar._attach.loops.script_source import callee_name, is_library_code, nodes_around, read_value, script_frames
+from loscar._hooks.frames import read_variables
+from loscar._hooks.loader import LOADER_CONTROL, NEXT_BATCH, LoaderEpoch
+from loscar._hooks.patches import Patches
 from loscar._sync.worker import Worker
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import LoaderIterator
 
 ESTIMATE_INTERVAL_STEPS = 32
 
@@ -52,14 +47,15 @@ class SiteLoop(ModelUseWatcher):
         self._script = script
         self._loader_position: tuple[int, int] | None = None  # The latest batch's index, and the number of batches.
         self._patches = patches.enter_context(Patches())
-        self._epoch_lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
+        self._epoch_lengths: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         self._loads_ahead = False
         self._latest_optimizer_id = 0
         self._last_optimizer_id = 0  # Of the optimizer that completes an iteration of the loop.
         self.loops.record_step()
         self.watch(self._patches)
         self._patches.callback(self._global_reads.stop_resting)
-        self._patches.replace(LoaderIterator, "__next__", self._on_next_batch)
+        if not LOADER_CONTROL.obstacle:
+            self._patches.wrap(NEXT_BATCH, self._on_next_batch)
 
     def close(self) -> None:
         self.is_between_passes = False
@@ -75,17 +71,16 @@ class SiteLoop(ModelUseWatcher):
         # The files of a sharded model cannot be updated, and a lone site's lack nobody's training.
         return not worker.finished and (worker.group.view.has_peers or not worker.flat_model.is_sharded)
 
-    def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
+    def _on_next_batch(self, load: Callable[[Any], Any], iterator: Any) -> Any:
         batch = load(iterator)
         if torch.is_grad_enabled() and self._is_owner:
+            loader = LoaderEpoch(iterator)
             if iterator not in self._epoch_lengths:
-                self._epoch_lengths[iterator] = 0
-                with suppress(TypeError, NotImplementedError):
-                    self._epoch_lengths[iterator] = len(iterator)
+                self._epoch_lengths[iterator] = loader.count_batches()
                 reader = script_frames()[0].f_code
                 self._loads_ahead |= is_library_code(reader) and "tqdm" not in reader.co_filename
             length = self._epoch_lengths[iterator]
-            self._loader_position = (iterator._num_yielded - 1, length) if length else None
+            self._loader_position = (loader.num_yielded - 1, length) if length else None
         return batch
 
     def _is_own(self, optimizer: Optimizer) -> bool:
@@ -126,7 +121,7 @@ class SiteLoop(ModelUseWatcher):
         is_near_end = 0 < self._worker.total_steps <= self._worker.steps + ESTIMATE_INTERVAL_STEPS
         if not self._worker.group.acts_alone and is_near_end and id(optimizer) == self._last_optimizer_id:
             position = None if self._loads_ahead else self._loader_position
-            if self.loops.is_last_iteration(position):
+            if decide(Question.IS_LAST_ITERATION, self.loops.is_last_iteration(position)):
                 self._end_unless_training_follows()
 
     def on_read(self, *, is_save: bool = False) -> None:
@@ -138,18 +133,19 @@ class SiteLoop(ModelUseWatcher):
         may_finish = worker.group.tell(lambda leader: leader.synchronizer.may_finish)
         if worker.closed or not may_finish or self._awaits_constraints(is_save=is_save):
             return
-        if not self.loops.may_step_again():
+        if not decide(Question.STEPS_AGAIN, self.loops.steps_again()):
             self._end_unless_training_follows()
 
     def _end_unless_training_follows(self) -> None:
-        if not any(_may_train_later(frame) for frame in script_frames() if not is_library_code(frame.f_code)):
+        answers = (_trains_later(frame) for frame in script_frames() if not is_library_code(frame.f_code))
+        if not any(decide(Question.STEPS_AGAIN, answer) for answer in answers):
             self.close()
             with torch.inference_mode(mode=False), self.ending():
                 self._script.finish_training()
 
 
-def _may_train_later(frame: FrameType) -> bool:
-    """Return whether the rest of a running function may hold a further stage of the training, with lines of its own."""
+def _trains_later(frame: FrameType) -> Answer:
+    """Return whether the rest of a running function holds a further stage of the training, with lines of its own."""
     nodes = nodes_around(frame.f_code.co_filename, frame.f_lineno)
     names = set()
     for call in (node for node in nodes if isinstance(node, ast.Call) and node.lineno > frame.f_lineno):
@@ -160,9 +156,9 @@ def _may_train_later(frame: FrameType) -> bool:
         if isinstance(code, CodeType) and not is_library_code(code):
             names |= set(_iter_names(code, callee.__globals__, set()))
         elif TRAINING_CALL.fullmatch(callee_name(call)) and not _is_harmless_owner(owner, callee_name(call)):
-            return True
+            return Answer.UNKNOWN
         names.add(callee_name(call))
-    return {"backward", "step"} <= names
+    return Answer.of({"backward", "step"} <= names)
 
 
 def _is_harmless_owner(owner: object, method: str) -> bool:

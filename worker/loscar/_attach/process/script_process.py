@@ -8,7 +8,6 @@ join passes through `ScriptProcess`.
 from __future__ import annotations
 
 import _thread
-import gc
 import json
 import logging
 import math
@@ -22,23 +21,23 @@ from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from pathlib import Path
-from traceback import walk_stack
 from types import FrameType, TracebackType
 from typing import Any
 
 import torch
 
 from loscar._attach.attach import AttachContext, attached_blocks, log_join
-from loscar._attach.loops.interception import is_called_from
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
-from loscar._attach.model_discovery import hide_existing_objects
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
+from loscar._hooks.frames import is_called_from
+from loscar._hooks.heap import hide_existing_objects
+from loscar._hooks.patches import Patches
+from loscar._hooks.process_exit import EXCEPTHOOK, ExitWatcher, call_before_threads_end
 from loscar._join import intercept_joins, internal_join_options
 from loscar._sync.group import Group
 from loscar._sync.leader import Leader
 from loscar._sync.worker import Worker
-from loscar._torch.patches import Patches
 from loscar._torch.weight_files import watch_weight_files
 from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
@@ -121,9 +120,8 @@ class ScriptProcess:
         intercept_joins(self._join, self._override)
         self._exit_watcher = ExitWatcher()
         self._previous_excepthook = sys.excepthook
-        sys.excepthook = self._on_uncaught
-        # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
-        threading._register_atexit(self._at_exit)  # type: ignore[attr-defined]
+        Patches().assign(EXCEPTHOOK, self._on_uncaught)
+        call_before_threads_end(self._at_exit)  # Reconnecting needs a thread pool.
 
     def _train_alone(self) -> None:
         """Leave a further training of the command to itself, because a run covers only one."""
@@ -353,38 +351,6 @@ class ScriptProcess:
             # After any signal, torchrun exits with the status 1.
             FailureRecord(128 + ranks.stop_signal, "the script was interrupted").write(self._report_dir)
             signal.raise_signal(ranks.stop_signal)
-
-
-class ExitWatcher:
-    """Records the `SystemExit` that ends this process, whether `sys.exit`, `exit` or `raise` created it.
-
-    Python calls no hook for an uncaught `SystemExit`, and discards it before the exit handlers run. But it reads the
-    exception's `code` first, so this class observes that attribute. Create at most one instance per process.
-    """
-
-    def __init__(self) -> None:
-        self._uncaught: SystemExit | None = None
-        # `__dict__` is a read-only proxy. Built-in types offer no other way to replace an attribute.
-        [attributes] = gc.get_referents(SystemExit.__dict__)
-        slot = attributes["code"]
-
-        def get_code(error: SystemExit) -> object:
-            code = slot.__get__(error)
-            is_read_by_interpreter = sys._getframe().f_back is None
-            if is_read_by_interpreter and code not in (None, 0):
-                self._uncaught = error
-            return code
-
-        attributes["code"] = property(get_code, slot.__set__, slot.__delete__)
-        getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
-
-    def find_failure(self) -> BaseException | None:
-        """Return the exception that is ending this process, or None if its exit status is 0."""
-        # A child of `multiprocessing` catches all exceptions, and runs the exit handlers of `threading` by itself.
-        for frame, _ in walk_stack(None):
-            if frame.f_globals.get("__name__") == "multiprocessing.process" and frame.f_locals.get("exitcode"):
-                return SystemExit(frame.f_locals["exitcode"])
-        return self._uncaught or getattr(sys, "last_value", None)
 
 
 def _shield_loader_process() -> None:

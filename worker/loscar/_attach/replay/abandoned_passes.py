@@ -8,14 +8,13 @@ owns these objects.
 from __future__ import annotations
 
 import ast
-import sys
 from collections.abc import Collection
 from types import FrameType
 
-from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.loaded_batches import LoadedBatches
 from loscar._attach.loops.script_source import LoopNode, enclosing_nodes
-from loscar._torch.frames import iter_frames
+from loscar._hooks.bytecode import is_at_instruction
+from loscar._hooks.frames import CallSite, iter_callers
 
 
 class IterationDetector:
@@ -47,7 +46,7 @@ class IterationDetector:
         if site != self._first_site or site in self._repeated_sites:
             return False
         # One line may make several calls, as in `head(body(x))`.
-        if not all(map(_is_at_instruction, _list_callers(), self._first_offsets)):
+        if not all(map(is_at_instruction, _list_callers(), self._first_offsets)):
             return False
         if self._has_loaded:
             return self._batches.batch is not None
@@ -56,14 +55,8 @@ class IterationDetector:
 
 
 def _list_callers() -> list[FrameType]:
-    frames = iter_frames(sys._getframe(1))
+    frames = iter_callers()
     return [frame for frame in frames if not frame.f_globals.get("__name__", "").startswith(("loscar.", "torch."))]
-
-
-def _is_at_instruction(frame: FrameType, offset: int) -> bool:
-    """Return whether `frame` runs the instruction at `offset`. Either may point to the zeros of its inline cache."""
-    start, end = sorted((frame.f_lasti, offset))
-    return start == end or not any(frame.f_code.co_code[start + 2 : end + 2 : 2])
 
 
 def _find_loops(site: CallSite) -> set[ast.AST]:

@@ -35,11 +35,11 @@ from loscar._attach.deferred.stand_in import (
     load_stand_ins,
     peek,
 )
-from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.recording import Arguments, Recording, TensorRecord, sizes_depend_on_values
-from loscar._torch.backward_pass import release_saved_tensors
-from loscar._torch.private_api import DisableTorchFunctionSubclass
+from loscar._hooks.autograd import release_saved_tensors
+from loscar._hooks.frames import CallSite, call_site
+from loscar._hooks.tensors import DisableTorchFunctionSubclass, change_class
 
 REDUCTIONS = re.compile(r"(nan)?(sum|mean)|.*norm|std|var|all|any|is_all_true|.*(loss|entropy).*|kl_div|dot")
 DIVISIONS = {"div", "idiv", "truediv", "itruediv"}
@@ -91,7 +91,6 @@ class ReplayContext:
 
     Attributes:
         feature_sizes: The lengths of the model's parameters.
-        plannable_functions: The functions of the recorded operations, unless they work in place or split a tensor.
         draws_random_numbers: Whether an operation on the model's outputs is random, so that every pass must track them.
         is_suspended: Whether a module, a deferred call or a backward pass is running, in which nothing is recorded.
     """
@@ -99,7 +98,6 @@ class ReplayContext:
     random_numbers: OwnRandomNumbers
     feature_sizes: set[int]
     operations: defaultdict[Hashable, Recording] = field(default_factory=lambda: defaultdict(Recording))
-    plannable_functions: set[object] = field(default_factory=set)
     draws_random_numbers: bool = False
     is_suspended: bool = False
 
@@ -132,8 +130,6 @@ class ModelPass(Recorder):
         is_skipped: Whether another worker trains the pass.
         recorded_since: The pass whose outputs this one replays. Older recordings do not belong to them.
         reason_to_compute: Why a skipped pass has called the model, or an empty string.
-        repetitions: How often this pass has applied each function at each call site.
-        last_replayed: The recording that has served the latest replayed call, or None.
     """
 
     def __init__(self, context: ReplayContext, number: int, *, is_skipped: bool) -> None:
@@ -142,9 +138,8 @@ class ModelPass(Recorder):
         self.is_skipped = is_skipped
         self.phase = PassPhase.FORWARD
         self.reason_to_compute = ""
-        self.last_replayed: Recording | None = None
-        self.context = context
-        self.repetitions: dict[Hashable, int] = {}
+        self._context = context
+        self._repetitions: dict[Hashable, int] = {}  # Of each function at each call site.
         self._stand_ins: list[ref[StandIn]] = []
 
     def make_stand_in(self, template: Tensor, slot: Slot, cls: type[StandIn] = StandIn) -> StandIn:
@@ -161,14 +156,14 @@ class ModelPass(Recorder):
 
         if call.function is torch.autograd.grad:
             self.compute(DIFFERENTIATES)
-        elif self.context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
+        elif self._context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
             return call.run(as_plain)
 
         # Find what the same operation has returned in a computed pass, and reuse that if possible.
         site = call_site()
         key = site, call.function
-        repetition = self.repetitions[key] = self.repetitions.get(key, 0) + 1
-        recording = self.context.operations[key, repetition]
+        repetition = self._repetitions[key] = self._repetitions.get(key, 0) + 1
+        recording = self._context.operations[key, repetition]
         own = list(filter(self.owns, call.tensors))
         has_only_metrics = has_only_numbers and all(isinstance(tensor, Metric) for tensor in own)
         if own:
@@ -207,7 +202,7 @@ class ModelPass(Recorder):
 
     def _run_and_record(self, call: Call, recording: Recording, site: CallSite = ()) -> Any:
         """Return the result of an operation, or the tensor that it has changed."""
-        context = self.context
+        context = self._context
         generators = context.random_numbers.torch_only
         states = generators.states
         arguments = Arguments.of(call)  # An operation in place may change them.
@@ -217,41 +212,38 @@ class ModelPass(Recorder):
         if recording.pass_number < 0:
             recording.is_dynamic = sizes_depend_on_values(call)
         result = call.target if result is None else result
-        self.record(call, recording, arguments, result)
+        self._record(call, recording, arguments, result)
         return result
 
-    def run_late(self, function: Any, recording: Recording, /, *args: Any, **kwargs: Any) -> Any:
+    def _run_late(self, function: Any, recording: Recording, /, *args: Any, **kwargs: Any) -> Any:
         """Run and record a deferred operation."""
         return self._run_and_record(Call(function, args, kwargs), recording)
 
-    def record(self, call: Call, recording: Recording, arguments: Arguments, result: object) -> None:
+    def _record(self, call: Call, recording: Recording, arguments: Arguments, result: object) -> None:
         """Record the result of an operation, if a later pass can replay it."""
         leaves, structure = flatten([] if call.name == "tolist" else result)
         if leaves and not call.unsafe_leaves and all(map(is_dense_tensor, map(as_plain, leaves))):
             recording.record(arguments, leaves, structure, max(self.priority, recording.pass_number))
-            if call.target is None and call.name not in SPLITS:
-                self.context.plannable_functions.add(call.function)
 
     def track(self, result: Any, call: Call) -> Any:
         """Return the true result of a call, with tensors whose operations are recorded."""
         if call.target is not None or call.name == "tolist":
             return result
         leaves, structure = flatten(result)
-        return unflatten((self.track_tensor(leaf) if is_dense_tensor(leaf) else leaf for leaf in leaves), structure)
+        return unflatten((self._track_tensor(leaf) if is_dense_tensor(leaf) else leaf for leaf in leaves), structure)
 
-    def track_tensor(self, tensor: Any) -> Any:
+    def _track_tensor(self, tensor: Any) -> Any:
         """Return a dense result as a tensor whose operations are recorded, unless it is a leaf of the graph."""
         if tensor.is_leaf and tensor.requires_grad and torch.is_grad_enabled():
             return tensor
         # Hooks need the tensor that is in the graph. Any other may be a buffer, which must keep its class.
-        tracked = tensor if tensor.requires_grad else tensor.detach()
-        tracked.__class__ = TrackedTensor
+        tracked = change_class(tensor if tensor.requires_grad else tensor.detach(), TrackedTensor)
         tracked.recorder = self
         return tracked
 
     def replay(self, call: Call, recording: Recording, classify: Callable[[Tensor], type[StandIn]]) -> Any:
         """Defer a call, and return stand-ins for its result. `classify` chooses the class for each template."""
-        knows_size = recording.judge_sizes(call, self.context.feature_sizes)
+        knows_size = recording.judge_sizes(call, self._context.feature_sizes)
         slots, results = [], list[Any]()
         for index, leaf in enumerate(recording.leaves):
             slots.append(slot := Slot(partial(knows_size, index)))
@@ -261,12 +253,11 @@ class ModelPass(Recorder):
             else:
                 results.append(None if leaf is NoneType else DeferredObject(self, slot))
         if call.name:  # The call of a module records its result by itself.
-            call.function = partial(self.run_late, call.function, recording)
+            call.function = partial(self._run_late, call.function, recording)
         self.defer(call, slots, recording.structure)
-        self.last_replayed = recording
         if call.target is None:
             return unflatten(iter(results), recording.structure)
-        call.target.__class__ = type(results[0])
+        change_class(call.target, type(results[0]))
         vars(call.target).update(vars(results[0]))
         return call.target
 
@@ -275,7 +266,7 @@ class ModelPass(Recorder):
             return
         self.reason_to_compute = self.reason_to_compute or reason
         slots = [slot for call in self._calls for slot in call.slots]
-        with self.context.suspend():
+        with self._context.suspend():
             super().compute()
         if self.phase is not PassPhase.FORWARD and reason != DIFFERENTIATES:
             release_saved_tensors([slot.value for slot in slots])
@@ -297,7 +288,7 @@ class ModelPass(Recorder):
             tensor.slot.knows_size = lambda _: True  # The old function refers to the batch.
             load_stand_ins(tensor)
         self._calls.clear()
-        self.repetitions.clear()
+        self._repetitions.clear()
 
 
 def _is_number(tensor: Tensor) -> bool:

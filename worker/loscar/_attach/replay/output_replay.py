@@ -18,6 +18,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from loscar._attach.answers import Answer, Question, decide
 from loscar._attach.deferred.safe_types import (
     LIBRARY_CACHES,
     derives_from,
@@ -30,16 +31,17 @@ from loscar._attach.deferred.safe_types import (
 )
 from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, identify, load_stand_ins, peek
 from loscar._attach.loops.call_record import CallRecord
-from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.side_effects import ModuleState, find_counter
 from loscar._attach.random_numbers import unless_checkpointed
 from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, PassPhase, Prediction, ReplayContext
 from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
-from loscar._torch.backward_pass import iter_graph
+from loscar._hooks.autograd import iter_graph
+from loscar._hooks.frames import CallSite, call_site, module_depth
+from loscar._hooks.modules import is_compiled
+from loscar._hooks.script_clock import script_clock
+from loscar._hooks.tensors import STAND_INS, iter_tensors
 from loscar._torch.buffers import keep_statistics
-from loscar._torch.module_calls import iter_tensors
 from loscar._torch.module_wrappers import iter_wrapped_modules
-from loscar._torch.script_clock import script_clock
 
 FIRST_STATE_CHECKS = 4
 """A call's side effects are checked in this many first computations, and later in audits."""
@@ -49,6 +51,8 @@ FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.05, 0.001
 
 MAX_FIXED_ITEMS = 4
 """A longer tuple in an output counts as a list, and a shorter one as the model's fixed results."""
+
+OTHER_ARGUMENTS = "the model's arguments differ between batches in other things than the values of their tensors"
 
 NO_MODULE_CALL = (
     "the script does not reach the trained weights by calling their module, but through another method, a compiled "
@@ -74,7 +78,7 @@ class ModelCall:
         self.recording = Recording()
         self.is_training = False
         self.output_shapes: set[tuple[int, ...]] = set()
-        self.obstacle = ""
+        self.obstacle = STAND_INS.obstacle
         self.changed_attribute: str | None = None
         self.counter: str | None = None
         self.num_checks = 0
@@ -82,29 +86,33 @@ class ModelCall:
         self._input_sizes: defaultdict[int, set[int]] = defaultdict(set)  # Of the first tensor, by dimension.
         self._num_rows: int | None = None  # If the output has a row for each row of the input.
 
+    @property
+    def is_compiled(self) -> bool:
+        return any(is_compiled(module, self.function) for module in self.modes)
+
     def compute(self, args: Any, kwargs: Any) -> Any:
         """Call the module, and count the time as the script's own work."""
         with script_clock.running:
             return self.function(*args, **kwargs)
 
-    def find_reason_to_compute(self, call: Call) -> str:
-        """Return why the recording cannot stand for `call`, or an empty string."""
+    def can_replay(self, call: Call) -> tuple[Answer, str]:
+        """Return whether the recording can stand for `call`, and the reason unless it can."""
         if self.obstacle:
-            return self.obstacle
+            return Answer.NO, self.obstacle
         if self.changed_attribute:
-            return f"the model's forward pass changes `{self.changed_attribute}`"
+            return Answer.NO, f"the model's forward pass changes `{self.changed_attribute}`"
         if self.recording.pass_number < 0:
-            return "the previous pass was not recorded"
+            return Answer.UNKNOWN, "the previous pass was not recorded"
         if not self._has_arguments(call):
-            return "the model's arguments differ between batches in other things than the values of their tensors"
+            return Answer.UNKNOWN, OTHER_ARGUMENTS
 
         # A list may have an item for each row, token or chunk. Its length is known between sizes that have given it.
         structure = self.recording.structure
         if structure and any(s.cls is list or len(s.items) > MAX_FIXED_ITEMS for s in iter_sequences(structure)):
             sizes = zip(_first_shape(call), self._input_sizes.values(), strict=False)
             if not all(min(seen) <= size <= max(seen) for size, seen in sizes):
-                return "the model returns a list, whose length may depend on the size of its input"
-        return ""
+                return Answer.UNKNOWN, "the model returns a list, whose length may depend on the size of its input"
+        return Answer.YES, ""
 
     def _has_arguments(self, call: Call) -> bool:
         return (self.recording.arguments.layout, self.recording.arguments.constants) == (call.layout, call.constants)
@@ -153,11 +161,10 @@ class OutputReplay:
     """Computes and records the calls of the trained modules in this worker's passes, and replays them in the others.
 
     Args:
-        should_skip: Returns whether the pass with these inputs is skipped. It must give one answer until `end_pass`.
+        should_skip: Returns whether the pass with this call and these inputs is skipped, alike until `end_pass`.
         needs_recording: Returns whether a skipped pass may follow the current one. Recording takes time.
 
     Attributes:
-        calls: What is known about each call, by its site, the ID of its module and that module's mode.
         passes: The latest two passes. The loop's variables hold their tensors, whereas older ones are kept on purpose.
         repeated_sites: The sites from which several calls have reached one loss.
         has_called_model: Whether the script has called a trained module with gradients since the last backward call.
@@ -171,7 +178,7 @@ class OutputReplay:
         context: ReplayContext,
         call_record: CallRecord,
         *,
-        should_skip: Callable[[object], bool],
+        should_skip: Callable[[CallSite, object], bool],
         needs_recording: Callable[[], bool],
     ) -> None:
         self.passes: deque[ModelPass] = deque()
@@ -184,7 +191,7 @@ class OutputReplay:
         self._call_record = call_record
         self._should_skip = should_skip
         self._needs_recording = needs_recording
-        self.calls: dict[Hashable, ModelCall] = {}
+        self._calls: dict[Hashable, ModelCall] = {}  # By their site, the ID of their module, and its mode.
         self._has_unconfirmed_calls = False
         self._loop_depth = module_depth(call_site())  # A script may run its whole loop inside a module.
         self._check_due_s = time.perf_counter() - FREE_STATE_CHECK_S / MAX_STATE_CHECK_FRACTION
@@ -198,8 +205,8 @@ class OutputReplay:
         """End the forward phase before a backward call from `losses`, which is None if that does not train."""
         if self._has_unconfirmed_calls:
             reached = {mark for node in iter_graph(losses) if (mark := node.metadata.get(__name__)) is not None}
-            for key, count in Counter(key for key, _ in reached if key in self.calls).items():
-                self.calls[key].is_training = True
+            for key, count in Counter(key for key, _ in reached if key in self._calls).items():
+                self._calls[key].is_training = True
                 self.repeated_sites.update([key[0]] if count > 1 else ())
         if self.open_pass is not None:
             self.open_pass.phase = PassPhase.AFTER_BACKWARD
@@ -214,7 +221,7 @@ class OutputReplay:
 
     def select_data(self, inputs: object) -> list[Tensor]:
         """Return the tensors among a pass's inputs, except those that may be a state which the model has returned."""
-        shapes = set().union(*(call.output_shapes for call in self.calls.values() if call.is_training))
+        shapes = set().union(*(call.output_shapes for call in self._calls.values() if call.is_training))
         tensors = list(iter_tensors(inputs))
         return tensors[:1] + [t for t in tensors[1:] if not (t.is_floating_point() and peek(t).shape in shapes)]
 
@@ -225,28 +232,33 @@ class OutputReplay:
     def close(self) -> None:
         """Stop recording, and release the modules and the recordings."""
         self._context.is_suspended = True
-        for collection in (self.passes, self.calls, self._context.operations, self._context.plannable_functions):
+        for collection in (self.passes, self._calls, self._context.operations):
             collection.clear()
+
+    def is_training_call(self, module: nn.Module, site: CallSite | None) -> bool:
+        known = self._calls.get((site, id(module), module.training))
+        return known is not None and known.is_training
 
     def call_module(
         self, module: nn.Module, function: Callable[..., Any], site: CallSite | None, args: Any, kwargs: Any
     ) -> Any:
         """Compute or replay a call of a trained module. The `site` is None if the call cannot be a training pass."""
         # The end of the run may have closed this object just now, which suspends the context.
-        if site is None or self._context.is_suspended or self._is_adapter_in_frozen_model(module, site):
+        if site is None or self._context.is_suspended or not self._is_own_call(module, site):
             with script_clock.running:
                 return function(*args, **kwargs)
         self.has_called_model = True
         key = site, id(module), module.training
-        known = self.calls.get(key) or self.calls.setdefault(key, ModelCall(module, function))
+        known = self._calls.get(key) or self._calls.setdefault(key, ModelCall(module, function))
         if not known.is_training:
             return self._compute_unconfirmed(known, key, args, kwargs)
 
-        is_skipped = self._should_skip((args, kwargs))
-        current = self.open_pass or self.begin_pass(is_skipped=is_skipped)
-        call = Call(partial(self.compute_late, known, current.priority), args, kwargs)
+        is_skipped = self._should_skip(site, (args, kwargs))
+        current = self.open_pass or self._begin_pass(is_skipped=is_skipped)
+        call = Call(partial(self._compute_late, known, current.priority), args, kwargs)
         if is_skipped:
-            if not (reason := known.find_reason_to_compute(call)):
+            answer, reason = known.can_replay(call)
+            if decide(Question.CAN_REPLAY, answer):
                 current.recorded_since = min(current.recorded_since, known.recording.pass_number)
                 return current.replay(call, known.recording, partial(known.classify, call))
             is_tracked = True
@@ -255,14 +267,17 @@ class OutputReplay:
                 keep_statistics(known.modes, undo)
                 output = self._compute(known, site, current.priority, call)
         else:
-            is_tracked = self.should_track(current)
+            is_tracked = self._should_track(current)
             output = self._compute(known, site, current.priority if is_tracked else -1, call)
         return current.track(output, call) if is_tracked and not known.obstacle else output
 
-    def _is_adapter_in_frozen_model(self, module: nn.Module, site: CallSite) -> bool:
-        return module_depth(site) > self._loop_depth + 1 and self._model not in iter_wrapped_modules(module)
+    def _is_own_call(self, module: nn.Module, site: CallSite) -> bool:
+        """Return whether the script itself calls a module, which is not so for an adapter in a frozen model."""
+        if (site, id(module), module.training) in self._calls:
+            return True
+        return module_depth(site) <= self._loop_depth + 1 or self._model in iter_wrapped_modules(module)
 
-    def should_track(self, computed: ModelPass) -> bool:
+    def _should_track(self, computed: ModelPass) -> bool:
         """Return whether the operations on the outputs of a computed pass have to be recorded."""
         return computed.priority == 1 or self._context.draws_random_numbers or self._needs_recording()
 
@@ -276,7 +291,7 @@ class OutputReplay:
                 leaf.grad_fn.metadata[__name__] = key, self.num_computed_calls  # type: ignore[index]
         return output
 
-    def begin_pass(self, *, is_skipped: bool) -> ModelPass:
+    def _begin_pass(self, *, is_skipped: bool) -> ModelPass:
         """Begin the pass of a training call, and close the pass before the previous one."""
         number = 1 + (self.passes[-1].priority if self.passes else 0)
         for earlier in self.passes:
@@ -285,7 +300,7 @@ class OutputReplay:
         self.passes.append(ModelPass(self._context, number, is_skipped=is_skipped))
         return self.passes[-1]
 
-    def compute_late(self, known: ModelCall, pass_number: int, /, *args: Any, **kwargs: Any) -> Any:
+    def _compute_late(self, known: ModelCall, pass_number: int, /, *args: Any, **kwargs: Any) -> Any:
         """Compute a replayed call. The script may have switched its model to evaluation by now."""
         with ExitStack() as undo:
             keep_statistics(known.modes, undo)
@@ -323,7 +338,7 @@ class OutputReplay:
         if is_due and known.num_checks >= FIRST_STATE_CHECKS:
             self._check_due_s += 2 * (time.perf_counter() - started_s) / MAX_STATE_CHECK_FRACTION
 
-        needs_probe = not known.num_checks and not _is_compiled(known)  # The probe would cause another compilation.
+        needs_probe = not known.num_checks and not known.is_compiled  # The probe would cause another compilation.
         known.num_checks += 1
         with ValueProbe(known.recording) if needs_probe else nullcontext():
             output = known.compute(call.args, call.kwargs)
@@ -342,8 +357,3 @@ def _load_arguments(call: Call, *, keeps_types: bool) -> Call:
         return call
     leaves = (leaf.load_object() if isinstance(leaf, DeferredObject) else as_plain(leaf) for leaf in call.leaves)
     return Call(call.function, *unflatten(leaves, call.structure))
-
-
-def _is_compiled(known: ModelCall) -> bool:
-    functions = (f for module in known.modes for f in (module.forward, module._compiled_call_impl))
-    return any(hasattr(function, "_torchdynamo_orig_callable") for function in (known.function, *functions))

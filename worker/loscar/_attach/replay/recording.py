@@ -14,9 +14,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch
-from loscar._attach.deferred.safe_types import Structure, is_dense_tensor
+from loscar._attach.deferred.safe_types import Structure
 from loscar._attach.deferred.stand_in import Call, StandIn, as_plain, is_pending, peek
-from loscar._torch.private_api import DisableTorchFunctionSubclass
+from loscar._hooks.tensors import DisableTorchFunctionSubclass
 
 SELECTIONS = {"nonzero", "argwhere", "masked_select", "unique", "unique_consecutive", "bincount", "nms", "tolist"}
 SELECTIONS |= {"numpy", "pack_padded_sequence", "pad_packed_sequence"}
@@ -83,10 +83,6 @@ class Arguments(NamedTuple):
             return cls(call.layout, list(map(attrgetter("shape"), tensors)), call.constants)
 
 
-def _list_types(leaves: list[Any]) -> list[object]:
-    return [(leaf.shape, leaf.options) if isinstance(leaf, TensorRecord) else leaf for leaf in leaves]
-
-
 def _defer_sizes(tensor: Any) -> Callable[[int], int | None]:
     """Return a function that gives the size of a dimension, or None if that needs the model. It may load a batch."""
     if not is_pending(tensor):
@@ -104,11 +100,9 @@ class Recording:
         pass_number: The pass that has computed this result, or -1 if the later operations were not recorded.
         leaves: The flattened result, with a `TensorRecord` for each tensor and the type of any other value.
         is_dynamic: Whether anything but the sizes and constants of the arguments can decide the result's sizes.
-        plans: How the fast path repeats the call, by whether its pass is skipped. Another kind of result clears them.
     """
 
     def __init__(self) -> None:
-        self.plans: dict[bool, Any] = {}
         self.pass_number = -1
         self.arguments = Arguments(None, [], [])
         self.leaves: list[Any] = []
@@ -120,12 +114,6 @@ class Recording:
     def record(self, arguments: Arguments, leaves: list[Any], structure: Structure | None, pass_number: int) -> None:
         """Replace the result by the flattened result of a call with these arguments."""
         leaves = [TensorRecord.of(as_plain(x)) if isinstance(x, Tensor) else type(x) for x in leaves]
-        if self.plans and (arguments, structure, _list_types(leaves)) != (
-            self.arguments,
-            None,
-            _list_types(self.leaves),
-        ):
-            self.plans.clear()
         self.structure = structure
         first = next(iter(arguments.shapes), ())
         for index, leaf in enumerate(leaves):
@@ -138,21 +126,6 @@ class Recording:
             if shape[-1:] != earlier[-1:]:
                 self._varying.add(index)
         self.pass_number, self.arguments, self.leaves = pass_number, arguments, leaves
-
-    def try_refresh(self, result: Any, pass_number: int) -> bool:
-        """Record a call with the recorded arguments and return True, if its result is like the one recorded tensor."""
-        [record] = self.leaves
-        if not is_dense_tensor(result):
-            return False
-        if (result.shape, result.dtype, result.device, result.requires_grad) != (
-            record.shape,
-            *record.options.values(),
-        ):
-            return False
-        if record.number is not None:
-            self.leaves = [TensorRecord(record.shape, record.options, result.detach().clone())]
-        self.pass_number = pass_number
-        return True
 
     def judge_sizes(self, call: Call, feature_sizes: set[int]) -> Callable[[int, int], bool]:
         """Return a function that decides whether a leaf and dimension of the result of `call` has its recorded size.

@@ -20,22 +20,23 @@ from torch import nn
 from torch.optim import LBFGS, Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
-from loscar._attach.loops.interception import CallSite, ModuleInterceptor, call_site
+from loscar._attach.loops.interception import ModuleInterceptor
 from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, MIN_TURN_STEPS, BackwardCall, Loop
 from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.script_source import find_loop_library
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.model_discovery import all_parameters, live_instances
+from loscar._attach.model_discovery import all_parameters
 from loscar._attach.replay.abandoned_passes import IterationDetector
-from loscar._attach.replay.fast_path import FastPath
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
+from loscar._hooks.autograd import release_saved_tensors
+from loscar._hooks.frames import CallSite, call_site
+from loscar._hooks.heap import live_instances
+from loscar._hooks.optimizer import parameters_of
+from loscar._hooks.script_clock import script_clock
 from loscar._sync.splitting.work_splitting import WorkSplitter
-from loscar._torch.backward_pass import release_saved_tensors
-from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.script_clock import script_clock
 
 log = logging.getLogger("loscar.worker")
 
@@ -82,23 +83,14 @@ class ReplayedLoop(Loop):
             model,
             self._context,
             self.call_record,
-            should_skip=lambda inputs: not self._begin_call(inputs),
+            should_skip=lambda site, inputs: not self._begin_call(site, inputs),
             needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
         self._iterations = IterationDetector(setup.batches, self._training_sites, self._replay.repeated_sites)
         self._follows_new_iteration = False  # Whether the current pass has another batch than the previous one.
-        self._latest_call: object = None
         self._has_failed = False  # Whether the latest backward call has raised an exception.
-        fast_path = FastPath(
-            self.call_record,
-            self._replay,
-            self._context,
-            self._sites_before_step,
-            self._call_module,
-            self._begin_call,
-        )
-        self._interceptor = ModuleInterceptor(worker.flat_model.parameters, fast_path.call_module)
+        self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
         patches.callback(self._interceptor.close)
         self._zero_gradients.watch(patches, worker.flat_model)
 
@@ -133,7 +125,10 @@ class ReplayedLoop(Loop):
             if (detector := self.end_detector) is not None:
                 if site is not None and site not in self._sites_before_step and detector.loops.is_before_step():
                     self._sites_before_step.add(site)
-                detector.on_read()
+                # A training call at its usual place in the loop cannot be the first use of the final model.
+                is_usual = self.call_record.is_fast and site in self._sites_before_step
+                if not (is_usual and self._replay.is_training_call(module, site)):
+                    detector.on_read()
             return self._replay.call_module(module, call, site, args, kwargs)
 
     # --- Passes ---------------------------------------------------------------------------------------------
@@ -152,14 +147,9 @@ class ReplayedLoop(Loop):
     def may_train_other_models(self) -> bool:
         return not self._replay.has_called_model
 
-    def _begin_call(self, inputs: object) -> float:
+    def _begin_call(self, site: CallSite, inputs: object) -> float:
         """Return `_pass_weight` for a training call of the model, which may show that the loop has left out a batch."""
-        position, call = self.position, self.call_record.latest_call
-        if call is self._latest_call:  # The fast path has handed it to the general path.
-            return self._pass_weight(inputs)
-        self._latest_call = call
-
-        site = call[0]
+        position = self.position
         may_have_left = self._is_decided or position.index >= self._per_step
         is_next_iteration = may_have_left and self._iterations.is_next_iteration(site)
         if self._is_decided and is_next_iteration:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import weakref
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
@@ -13,22 +12,15 @@ import torch
 from torch import Tensor, nn
 
 from loscar._attach.loops.script_source import script_frames
+from loscar._hooks.modules import find_traversed_module
+from loscar._hooks.optimizer import CLIP_GRAD_NORM
+from loscar._hooks.patches import Patches
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.patches import Patches
 
 MAX_KEPT_NORMS = 4096
 
 MAX_KEPT_VALUES = 1 << 20
 """Size of the largest shared tensor that keeps its memory during computed passes."""
-
-
-def _find_traversed_module(parameters: Any) -> object:
-    """Return `module` for `module.parameters()`, or else None. The traversal would take a quarter of a skipped step."""
-    is_traversal = getattr(parameters, "gi_code", None) is getattr(nn.Module.parameters, "__code__", ())
-    if not is_traversal or inspect.getgeneratorstate(parameters) != inspect.GEN_CREATED:
-        return None
-    arguments = inspect.getgeneratorlocals(parameters)
-    return arguments["self"] if arguments["recurse"] else None
 
 
 class ZeroGradients:
@@ -48,7 +40,7 @@ class ZeroGradients:
         self._norms: dict[object, Tensor] = {}  # The last norm of each set of parameters, and under None of any set.
 
     def watch(self, patches: Patches, model: FlatModel) -> None:
-        """Hide the zeros from `clip_grad_norm_`. A function of `Patches` would break a compiled graph."""
+        """Hide the zeros from `clip_grad_norm_`. `Patches.wrap` would break a compiled graph."""
         clip = nn.utils.clip_grad_norm_
         # The compiler's tables may keep the function, which must not keep the model alive.
         model_id, change_detector = id(model.module), weakref.proxy(model.change_detector)
@@ -59,7 +51,7 @@ class ZeroGradients:
                 return clip(parameters, *args, **kwargs)
 
             # A script may keep this function after the run. `_dense` is empty then, and the detector may be gone.
-            is_whole_model = bool(self._dense) and id(_find_traversed_module(parameters)) == model_id
+            is_whole_model = bool(self._dense) and id(find_traversed_module(parameters)) == model_id
             if is_whole_model:
                 key: object = model_id
                 parameters, is_skipped = change_detector.iter_parameters(), self._is_step_filled and bool(self._filled)
@@ -76,8 +68,7 @@ class ZeroGradients:
                 self._norms[key] = self._norms[None] = norm.where(norm.isfinite(), self._norms.get(key, 0.0))
             return norm
 
-        nn.utils.clip_grad_norm_ = clip_true_gradients
-        patches.callback(setattr, nn.utils, "clip_grad_norm_", clip)
+        patches.assign(CLIP_GRAD_NORM, clip_true_gradients)
         for variables in (frame.f_globals for frame in script_frames()):  # Many scripts import the function by name.
             for name in [name for name, value in variables.items() if value is clip]:
                 variables[name] = clip_true_gradients

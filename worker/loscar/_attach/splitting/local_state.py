@@ -22,12 +22,12 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
+from loscar._hooks.tensors import pytree
 from loscar._sync.leader import Leader
 from loscar._sync.splitting.batch_fingerprint import digest_weights
 from loscar._sync.splitting.split_optimizers import SavePlan
 from loscar._sync.worker import Worker
 from loscar._torch.indexing import find_stride
-from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.errors import UnreadableFileError
 from loscar_core.project.earlier_files import record_training_start

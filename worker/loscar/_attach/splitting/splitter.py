@@ -18,13 +18,13 @@ from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import LocalState
+from loscar._hooks.script_clock import script_clock
+from loscar._hooks.tensors import NormBase
 from loscar._sync.leader import Leader
 from loscar._sync.splitting.batch_fingerprint import DatasetReader, MicroBatch
 from loscar._sync.splitting.step_scaling import scale_running_statistics, scale_update
 from loscar._sync.splitting.work_splitting import LoopSettings, WorkSplitter
 from loscar._sync.worker import Worker
-from loscar._torch.private_api import NormBase
-from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import averaged_weights
 from loscar_core.split_work.rate_decisions import RateDecisions
 from loscar_core.system.critical_section import critical_section

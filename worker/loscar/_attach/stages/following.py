@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import re
 import threading
 from abc import ABC, abstractmethod
@@ -16,16 +15,17 @@ from torch import Tensor
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from loscar._attach.loops.interception import call_site, module_depth
 from loscar._attach.loops.loop import BackwardCall, Loop
 from loscar._attach.loops.script_source import is_library_code
 from loscar._attach.model_discovery import trainable_parameters
 from loscar._attach.stages.joined import Joined, Training
 from loscar._attach.stages.training_hooks import TrainingHooks, retains_graph
-from loscar._torch.backward_pass import iter_parameters
-from loscar._torch.optimizer_hooks import is_fast_step
-from loscar._torch.private_api import disable_dynamo, find_update_rule, pytree
-from loscar._torch.script_clock import script_clock
+from loscar._hooks.autograd import iter_parameters
+from loscar._hooks.bytecode import is_at_raise
+from loscar._hooks.frames import call_site, module_depth
+from loscar._hooks.optimizer import UPDATE_RULE, find_update_rule, has_scale, is_fast_step
+from loscar._hooks.script_clock import script_clock
+from loscar._hooks.tensors import disable_dynamo, pytree
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.errors import LoscarError
 
@@ -50,8 +50,7 @@ def _has_own_cause(error: Exception) -> bool:
         return False
     while entry.tb_next is not None:
         entry = entry.tb_next
-    code = entry.tb_frame.f_code
-    return not is_library_code(code) and dis.opname[code.co_code[entry.tb_lasti]] == "RAISE_VARARGS"
+    return is_at_raise(entry) and not is_library_code(entry.tb_frame.f_code)
 
 
 def _scale_losses(tensors: Any, factor: float) -> Any:
@@ -153,7 +152,7 @@ class Following(Joined, ABC):
         """Create the scale and the gradient that a gradient scaler needs, and lacks if all passes were skipped."""
         inner = unwrap_optimizer(optimizer)
         if self._trains_model(inner) and (parameters := trainable_parameters(inner)):
-            if scaler._scale is None:
+            if not has_scale(scaler):
                 scaler.scale([torch.zeros((), device=parameters[0].device)])
             if all(parameter.grad is None for parameter in parameters):
                 smallest = min(parameters, key=torch.numel)
@@ -178,7 +177,7 @@ class Following(Joined, ABC):
         cell = find_update_rule(type(optimizer).step)
         if cell is not None and id(cell) not in self._patched_cell_ids:
             self._patched_cell_ids.add(id(cell))
-            self._hooks.patches.replace(cell, "cell_contents", self._run_update_rule)
+            self._hooks.patches.wrap(UPDATE_RULE, self._run_update_rule, cell)
 
     @disable_dynamo(recursive=False)  # The update rule may be compiled.
     def _run_update_rule(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:

@@ -5,7 +5,6 @@ A script may take earlier steps, because a gradient scaler omits the optimizer's
 
 from __future__ import annotations
 
-import gc
 import logging
 import sys
 import threading
@@ -25,11 +24,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from loscar._attach.found_training import FoundTraining
 from loscar._attach.loops.endless_loop import EndlessLoopCheck
 from loscar._attach.loops.first_step import FirstStep
-from loscar._attach.loops.interception import CallSite, call_site, is_called_from, is_tuning, module_depth
 from loscar._attach.loops.loop import LoopStart
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_source import current_stack
-from loscar._attach.model_discovery import live_instances, single_search
 from loscar._attach.optimizer_roles import OptimizerRoles
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.stages.joined import Training
@@ -38,13 +35,16 @@ from loscar._attach.stages.sharing import Sharing
 from loscar._attach.stages.stage import Block, Stage
 from loscar._attach.stages.training_hooks import TrainingHooks, retains_graph
 from loscar._attach.unfreezing import FrozenWriteCheck
+from loscar._hooks.autograd import after_backward, is_in_backward, iter_leaves, iter_parameters
+from loscar._hooks.frames import CallSite, call_site, is_called_from, module_depth
+from loscar._hooks.heap import collect_garbage, live_instances, single_search
+from loscar._hooks.modules import set_observing
+from loscar._hooks.optimizer import parameters_of
+from loscar._hooks.trainers import is_tuning
 from loscar._join import override_arguments
 from loscar._sync.worker import Worker
-from loscar._torch.backward_pass import after_backward, is_in_backward, iter_leaves, iter_parameters
 from loscar._torch.cuda_graphs import refuse_capture
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
-from loscar._torch.module_calls import set_observing
-from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.project.script_report import no_optimizer_step_error
 from loscar_core.system.log_handler import KEY_FACT
@@ -187,7 +187,7 @@ class Observing(Stage):
         """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
         block = self._block
         set_observing(self._on_module_call, observing=False)
-        gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
+        collect_garbage()  # Otherwise discarded models, as from a learning rate search, would join too.
         tokenization = sys.modules.get("transformers.tokenization_utils_base")
         tokenizer_classes = [] if tokenization is None else [tokenization.PreTrainedTokenizerBase]
         with single_search(nn.Module, Optimizer, LRScheduler, Worker, *tokenizer_classes):

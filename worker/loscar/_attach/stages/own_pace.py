@@ -11,6 +11,7 @@ from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.site_loop import SiteLoop
 from loscar._attach.stages.joined import Joined, Training
 from loscar._attach.stages.skipping import Skipping
+from loscar._hooks.optimizer import OMITTED_UPDATES
 from loscar._torch.shadow_weights import unwrap_optimizer
 
 
@@ -33,7 +34,8 @@ class OwnPace(Joined):
         if site_loop is not None:
             site_loop.prepare_step(optimizer)
         self._check_step(optimizer, worker.steps)
-        if worker.finished and worker.can_replay and unwrap_optimizer(optimizer) is worker.step_counter.optimizer:
+        can_skip = worker.finished and worker.can_replay and not OMITTED_UPDATES.obstacle
+        if can_skip and unwrap_optimizer(optimizer) is worker.step_counter.optimizer:
             if site_loop is not None:
                 site_loop.close()
             self._block.enter(Skipping(self._training, unwrap_optimizer(optimizer)))

@@ -17,16 +17,18 @@ from loscar._attach.loops.loop import LoopStart
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.restart_state import find_first_step
-from loscar._attach.model_discovery import live_instances
+from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.splitting.script_settings import describe_script
 from loscar._attach.splitting.splitter import Splitter
 from loscar._attach.stages.following import STEP_IN_BACKWARD, Following
 from loscar._attach.stages.joined import Training
 from loscar._attach.stages.training_hooks import TrainingHooks
+from loscar._hooks.heap import live_instances
+from loscar._hooks.loader import LOADER_CONTROL
+from loscar._hooks.optimizer import OMITTED_UPDATES, set_fast_path
 from loscar._sync.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
 from loscar._sync.worker import Worker
-from loscar._torch.optimizer_hooks import set_fast_path
 from loscar._torch.shadow_weights import is_schedule_free, unwrap_optimizer
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.system.log_handler import KEY_FACT
@@ -73,6 +75,7 @@ class Sharing(Following):
         trainer: LoopStart | None,
     ) -> None:
         worker, model = training.worker, training.worker.flat_model
+        OMITTED_UPDATES.require()
         _check_start(worker, first_step)
         start, source_loops = (trainer, None) if trainer else _describe_plain_loop(worker, optimizer, first_step)
         if worker.group.needs_whole_steps and not start.supports_ranks:
@@ -87,6 +90,8 @@ class Sharing(Following):
         setup = LoopSetup(training.block, worker, optimizer, hooks.patches, hooks.batches, first_step)
         loop = start.make_loop(setup._replace(splitter=self.splitter, schedulers=schedulers, source_loops=source_loops))
         super().__init__(training, hooks, loop, optimizer, first_step.depth)
+        if LOADER_CONTROL.obstacle:
+            loop.skipping_cost.loading = Obstacle(LOADER_CONTROL.obstacle)
         hooks.patches.callback(set_fast_path(loop.call_record.follow_step))
         _joined_runs[model.parameters[0]] = worker.status.start_id
         self._num_omitted_steps = first_step.num_omitted_steps

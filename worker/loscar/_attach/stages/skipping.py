@@ -10,11 +10,11 @@ from torch.optim import Optimizer
 
 from loscar._attach.loops.first_step import FirstStep
 from loscar._attach.loops.loop_setup import LoopSetup
-from loscar._attach.model_discovery import live_instances
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.stages.following import Following
 from loscar._attach.stages.joined import Training
 from loscar._attach.stages.training_hooks import TrainingHooks
+from loscar._hooks.heap import live_instances
 from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.loop_setup import Script
-from loscar._torch.patches import Patches
+from loscar._hooks.patches import Patches
 
 
 class Block(Script, Protocol):

@@ -9,16 +9,17 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch.amp import GradScaler
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.loaded_batches import LoadedBatches
 from loscar._attach.stages.stage import Block
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import disable_dynamo
-from loscar._torch.script_clock import script_clock
+from loscar._hooks.autograd import BACKWARD
+from loscar._hooks.optimizer import SCALER_STEP, SCALER_UNSCALE
+from loscar._hooks.patches import Patches
+from loscar._hooks.script_clock import script_clock
+from loscar._hooks.tensors import disable_dynamo
 
 
 class TrainingHooks:
@@ -36,9 +37,9 @@ class TrainingHooks:
         self.is_in_backward = False
         self._block = block
         self._num_steps = 0
-        self.patches.replace(torch.autograd, "backward", self._on_backward)
-        self.patches.replace(GradScaler, "step", self._on_scaler_step)
-        self.patches.replace(GradScaler, "unscale_", self._on_unscale)
+        self.patches.wrap(BACKWARD, self._on_backward)
+        self.patches.wrap(SCALER_STEP, self._on_scaler_step)
+        self.patches.wrap(SCALER_UNSCALE, self._on_unscale)
         self.patches.callback(register_module_parameter_registration_hook(self._on_new_parameter).remove)
         all_threads = Patches()  # A script may load its batches in the background.
         self.loading = BatchLoading(all_threads, self.batches, lambda: block.stage.before_loading())

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import nn
 
+from loscar._attach.answers import Question, decide
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.side_effects import Change, DataFlowTracker, ModuleState, find_counter
 from loscar._attach.loops.skipping_cost import Obstacle
@@ -46,7 +47,7 @@ class CarriedState:
         self._has_new_state = False
         self._counter: str | None = None  # A number that any checked pass after the first has changed.
         self.has_skipped = False
-        self.needs_all_passes = can_repeat and self._read_state().may_keep_state()
+        self.needs_all_passes = can_repeat and decide(Question.KEEPS_STATE, self._read_state().keeps_state())
         flat_model.unshared_state.follows_all_passes = can_repeat
 
     def _read_state(self) -> ModuleState:

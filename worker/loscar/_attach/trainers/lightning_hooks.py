@@ -17,16 +17,16 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from loscar._attach.loops.interception import is_tuning
 from loscar._attach.stages.sharing import repeated_training_error
 from loscar._attach.trainers.lightning_logs import LightningLogs
 from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import LightningLoop, has_epoch_hook
 from loscar._attach.unfreezing import UNFREEZING_DOCS
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import pytree
+from loscar._hooks.trainers import CALL_CALLBACKS, CALL_MODULE, CALLBACK_METRICS, LOG_METRICS, VALIDATE, is_tuning
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import pytree
 from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
@@ -81,7 +81,7 @@ class LightningHooks(TrainerIntegration):
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage == "fit":
-            self._patches.replace(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, trainer))
+            self._patches.wrap(VALIDATE, partial(self._validate, trainer), trainer.fit_loop.epoch_loop.val_loop)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Shuffle like the workers that skip forward without a checkpoint. Lightning would repeat its first shuffle."""
@@ -109,8 +109,8 @@ class LightningHooks(TrainerIntegration):
         start = LightningLoop.describe(trainer) if pl_module.automatic_optimization and not loads_batches else None
         self._join(pl_module, trainer.optimizers[0], metadata, start)
         call = _import_from_lightning(trainer, "trainer.call")
-        self._patches.replace(call, "_call_callback_hooks", self._call_callbacks)
-        self._patches.replace(call, "_call_lightning_module_hook", self._call_module)
+        self._patches.wrap(CALL_CALLBACKS, self._call_callbacks, call)
+        self._patches.wrap(CALL_MODULE, self._call_module, call)
         self._take_role_if_joined(trainer)
 
     def _advance_stateful_loaders(self, trainer: Any) -> None:
@@ -147,14 +147,14 @@ class LightningHooks(TrainerIntegration):
         if self._run.loop is not None:
             self._logs = LightningLogs(trainer, self._patches, self._run.loop)
         for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
-            self._patches.replace(cls, "log_metrics", partial(self._log_metrics, trainer))
+            self._patches.wrap(LOG_METRICS, partial(self._log_metrics, trainer), cls)
         if self._ignores_results(trainer.global_step + 1):
             for config in trainer.lr_scheduler_configs:  # `ReduceLROnPlateau` gets no metric without a validation.
                 config.strict = False
         if self._role is Role.TRAINS_ONLY:
             _mute_loggers(trainer, self._patches)
             if trainer.enable_validation:
-                trainer._logger_connector._callback_metrics = _PartialMetrics(trainer.callback_metrics)
+                Patches().assign(CALLBACK_METRICS, _PartialMetrics(trainer.callback_metrics), trainer._logger_connector)
             return
 
         # The main worker evaluates. After a restart, its callbacks continue from their earlier results.

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 from loscar._attach.loops.loop import Loop
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import disable_dynamo
+from loscar._hooks.patches import Patches
+from loscar._hooks.tensors import disable_dynamo
+from loscar._hooks.trainers import COLLECT_RESULTS, LOG_RESULT
 
 GRADIENT_HOOKS = frozenset(
     {"backward", "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "clip_gradients"}
@@ -50,8 +51,8 @@ class LightningLogs:
         self._last_shared_epoch = -1
         self._last_resumed_epoch = -1
         self._is_entry_overdue = False
-        patches.replace(self._results, "log", self._log)
-        patches.replace(self._results, "metrics", self._collect)
+        patches.wrap(LOG_RESULT, self._log, self._results)
+        patches.wrap(COLLECT_RESULTS, self._collect, self._results)
 
     @property
     def _is_gradient_inexact(self) -> bool:

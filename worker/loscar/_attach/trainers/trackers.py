@@ -17,7 +17,8 @@ from typing import Any
 
 import wrapt
 
-from loscar._torch.patches import Patches
+from loscar._hooks.patches import Patches
+from loscar._hooks.trainers import DUMMY_EXPERIMENT, IS_FIRST_PROCESS
 
 log = logging.getLogger("loscar.worker")
 
@@ -46,7 +47,7 @@ def mute_future_trackers(patches: Patches) -> None:
 
 def mute_transformers(patches: Patches, trainer: object) -> None:
     """Make a `Trainer` or its class leave trackers, the Hub and files of metrics to the main worker."""
-    patches.replace(trainer, "is_world_process_zero", lambda *_: False)
+    patches.wrap(IS_FIRST_PROCESS, lambda *_: False, trainer)
 
 
 def mute_lightning(patches: Patches) -> None:
@@ -54,7 +55,7 @@ def mute_lightning(patches: Patches) -> None:
     for module in (sys.modules[name] for name in LOGGER_MODULES if name in sys.modules):
         patches.callback(setattr, module.rank_zero_only, "rank", module.rank_zero_only.rank)
         module.rank_zero_only.rank = 1
-        patches.replace(module, "_DummyExperiment", lambda _: _NullExperiment())
+        patches.wrap(DUMMY_EXPERIMENT, lambda _: _NullExperiment(), module)
 
 
 def disable_wandb() -> None:

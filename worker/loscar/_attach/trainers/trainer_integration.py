@@ -19,10 +19,10 @@ from loscar._attach.attach import AttachContext, attached_blocks, watch_training
 from loscar._attach.loops.loop import LoopStart
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
+from loscar._hooks.patches import Patches
 from loscar._join import preview_join
 from loscar._sync.leader import Leader
 from loscar._sync.splitting.work_splitting import WorkSplitter
-from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import log_validation_loss
 from loscar.session import Session

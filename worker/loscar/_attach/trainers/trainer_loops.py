@@ -25,10 +25,11 @@ from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.splitter import Splitter
 from loscar._attach.trainers.carried_state import CarriedState, find_loss
 from loscar._attach.trainers.transformers_logs import TransformersLogs
+from loscar._hooks.autograd import release_saved_tensors
+from loscar._hooks.tensors import pytree
+from loscar._hooks.trainers import COUNT_LABELS, STRATEGY_STEP, TRAINING_STEP
 from loscar._sync.splitting.work_splitting import WorkSplitter
-from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.buffers import keep_statistics
-from loscar._torch.private_api import pytree
 from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
@@ -144,9 +145,9 @@ class TransformersLoop(_TrainerLoop):
                 "the script is refused if auto_find_batch_size restarts its trainer, which any step that runs out of "
                 "memory may cause. To rule that out, use a fixed batch size"
             )
-        setup.patches.replace(trainer, "training_step", self._training_step)
+        setup.patches.wrap(TRAINING_STEP, self._training_step, trainer)
         if hasattr(trainer, "_get_num_items_in_batch"):
-            setup.patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
+            setup.patches.wrap(COUNT_LABELS, self._count_labels, trainer)
 
     def _assign_whole_generations(self, splitter: Splitter) -> None:
         """Ask that the worker which generates samples gets all micro-batches that use them."""
@@ -241,7 +242,7 @@ class LightningLoop(_TrainerLoop):
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
         self._averaged_state: dict[str, Any] | None = None
-        setup.patches.replace(trainer.strategy, "training_step", self._training_step)
+        setup.patches.wrap(STRATEGY_STEP, self._training_step, trainer.strategy)
 
     @property
     def steps_taken(self) -> int:

@@ -23,10 +23,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from loscar._hooks.optimizer import parameters_of
+from loscar._hooks.tensors import disable_dynamo, iter_tensors
 from loscar._torch.indexing import find_stride
-from loscar._torch.module_calls import iter_tensors
-from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.private_api import disable_dynamo
 from loscar._torch.sharding import local_values
 from loscar_core.split_work.micro_batches import (
     AUDIT_INTERVAL_STEPS,

@@ -8,8 +8,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from loscar._torch.optimizer_hooks import StepObserver, observing_steps
-from loscar._torch.private_api import disable_dynamo
+from loscar._hooks.declarations import Patch
+from loscar._hooks.optimizer import StepObserver, observing_steps
+from loscar._hooks.tensors import disable_dynamo
 
 
 def _call_original(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -30,8 +31,18 @@ class Patches(ExitStack):
         """Call `observer` before and after the steps of any optimizer, in any thread."""
         self.enter_context(observing_steps(observer))
 
-    def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
-        """Make the attribute `name` of `owner` call `handler(original, ...)`. `patch_table` must list it."""
+    def assign(self, patch: Patch, value: object, owner: Any = None) -> None:
+        """Give the attribute of `patch` another value. `owner` may be an instance or a subclass of the declared one."""
+        owner, name = patch.owner if owner is None else owner, patch.name
+        if name in getattr(owner, "__dict__", {name}):
+            self.callback(setattr, owner, name, getattr(owner, name))
+        else:
+            self.callback(delattr, owner, name)
+        setattr(owner, name, value)
+
+    def wrap(self, patch: Patch, handler: Callable[..., Any], owner: Any = None) -> None:
+        """Like `assign`, but make the attribute call `handler(original, ...)`. This breaks a compiled graph."""
+        owner, name = patch.owner if owner is None else owner, patch.name
         original = getattr(owner, name)
         is_inherited = name not in getattr(owner, "__dict__", {name})
 

@@ -1,4 +1,4 @@
-"""Calls the open `attach` blocks and workers of this process before and after each step of any optimizer.
+"""The hooks into optimizers. The open `attach` blocks and workers are called before and after each step.
 
 PyTorch fails if a global hook is added or removed while it iterates over its hooks, which another thread or the garbage
 collector could cause. This module therefore registers one permanent hook of each kind.
@@ -6,20 +6,51 @@ collector could cause. This module therefore registers one permanent hook of eac
 
 from __future__ import annotations
 
-import sys
+import inspect
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from types import CellType
 from typing import Any, Protocol
 from weakref import ref
 
 from torch import Tensor
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from loscar._torch.frames import iter_frames
-from loscar._torch.private_api import disable_dynamo
-from loscar._torch.script_clock import script_clock
+from loscar._hooks.declarations import Feature, Patch
+from loscar._hooks.frames import iter_callers
+from loscar._hooks.script_clock import script_clock
+from loscar._hooks.tensors import disable_dynamo
+
+
+def find_update_rule(step: Callable[..., Any]) -> CellType | None:
+    """Return the variable through which PyTorch's hook runner calls the `step` that an optimizer's class defines.
+
+    Schedulers and Accelerate keep their own references to `step`, so replacing the attribute would not reach them. All
+    of those references lead to the function that runs the hooks, which holds the update rule in its closure.
+    """
+    hook_runner = inspect.unwrap(step, stop=lambda function: "func" in function.__code__.co_freevars)
+    cells = dict(zip(hook_runner.__code__.co_freevars, hook_runner.__closure__ or (), strict=True))
+    return cells.get("func")
+
+
+def _find_missing_attributes() -> Iterator[str]:
+    if find_update_rule(Optimizer.profile_hook_step(parameters_of)) is None:
+        yield "the variable `func` in torch.optim.Optimizer.profile_hook_step"
+    if not hasattr(GradScaler("cpu"), "_scale"):
+        yield "torch.amp.GradScaler._scale"
+
+
+OMITTED_UPDATES = Feature("splitting a script's work", (), _find_missing_attributes)
+
+OPTIMIZER_INIT = Patch("torch.optim:Optimizer.__init__", "Records the order and the first state of optimizers.")
+UPDATE_RULE = Patch("types:CellType.cell_contents", "Omits an optimizer's update rule, but runs its hooks.")
+PLATEAU_STEP = Patch("torch.optim.lr_scheduler:ReduceLROnPlateau.step", "Follows the main worker's rates.")
+SCALER_STEP = Patch("torch.amp:GradScaler.step", "Counts a step that overflows or has no gradients.")
+SCALER_UNSCALE = Patch("torch.amp:GradScaler.unscale_", "Accepts a step whose passes were all skipped.")
+CLIP_GRAD_NORM = Patch("torch.nn.utils:clip_grad_norm_", "Repeats the last norm in a skipped step.")
 
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
@@ -95,6 +126,11 @@ def is_fast_step() -> bool:
     return _thread.is_fast
 
 
+def has_scale(scaler: GradScaler) -> bool:
+    """Return whether a gradient scaler has scaled a loss yet. `get_scale` would wait for the GPU."""
+    return scaler._scale is not None
+
+
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
@@ -106,7 +142,7 @@ def find_enclosing_optimizers() -> Sequence[Optimizer]:
     """
     if _thread.is_fast:
         return ()
-    frames = iter_frames(sys._getframe())
+    frames = iter_callers()
     steps = [frame for frame in frames if ((code := frame.f_code).co_name, code.co_filename) == STEP_WRAPPER_LOCATION]
     return [frame.f_locals["self"] for frame in steps[1:]]
 

@@ -1,4 +1,4 @@
-"""Walks autograd graphs, and postpones work until a backward pass has ended, for optimizers that step inside of it.
+"""The hooks into autograd. They walk graphs, and postpone work for optimizers that step inside a backward pass.
 
 During a backward pass, autograd still needs the weights and buffers of the forward pass, and only some parameters have
 been updated. Joining, contributions and merges must therefore wait. The postponed work runs before `backward()`
@@ -7,6 +7,7 @@ returns, in the thread that completes the pass, and `backward()` raises its erro
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -14,10 +15,29 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
+from torch.amp import GradScaler
 from torch.autograd import Variable
 
-from loscar._torch.cuda_graphs import cancel_pending_backward
-from loscar._torch.module_calls import iter_tensors
+from loscar._hooks.declarations import Feature, Patch
+from loscar._hooks.tensors import iter_tensors
+
+BACKWARD = Patch("torch.autograd:backward", "Skips or scales a backward pass.")
+RUN_BACKWARD = Patch("torch.autograd:_engine_run_backward", "Finds the loss of a loop that reports none.")
+SCALER_SCALE = Patch("torch.amp:GradScaler.scale", "Finds the factor by which the observed loss is scaled.")
+
+OBSERVED_LOSSES = Feature(
+    "finding a loop's loss",
+    (RUN_BACKWARD.target,),
+    lambda: [] if hasattr(GradScaler("cpu"), "_per_optimizer_states") else ["GradScaler._per_optimizer_states"],
+)
+
+CUDA_GRAPH_TREES = "torch._inductor.cudagraph_trees"
+"""A module that takes seconds to import, so only the tests check it."""
+
+
+def identify_scaler_step(scaler: GradScaler) -> object:
+    """Return an object that `GradScaler.update` replaces after each step. This needs `OBSERVED_LOSSES`."""
+    return scaler._per_optimizer_states
 
 
 class _PostponedActions:
@@ -97,7 +117,7 @@ def _list_saved_attributes(node_class: type) -> list[str]:
 
 def release_saved_tensors(tensors: object) -> None:
     """Free the activations behind `tensors`, as a backward pass would. Otherwise two passes' activations coexist."""
-    cancel_pending_backward()
+    _cancel_pending_backward()
     for node in iter_graph(tensors):
         for name in _list_saved_attributes(node.__class__):
             with suppress(RuntimeError):  # The tensor is missing, or checkpointing has not kept it.
@@ -109,3 +129,16 @@ def release_saved_tensors(tensors: object) -> None:
 
 def _raise_released(_: None) -> torch.Tensor:
     raise RuntimeError("the backward pass needs a graph that LOSCAR has freed with a skipped micro-batch")
+
+
+def _cancel_pending_backward() -> None:
+    """Tell Inductor that the latest forward pass will have no backward pass.
+
+    It would otherwise keep that pass's memory, and record a further graph for each following forward pass.
+    `cudagraph_mark_step_begin` would not do, because after its first call, Inductor depends on it in every pass.
+    """
+    trees = sys.modules.get(CUDA_GRAPH_TREES)
+    if trees is not None and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        for device_index in range(torch.cuda.device_count()):
+            if (manager := trees.get_manager(device_index, create_if_none_exists=False)) is not None:
+                manager.set_to_running_backward()
