@@ -33,6 +33,19 @@ def iter_callers() -> Iterator[FrameType]:
     return iter_frames(sys._getframe(1))
 
 
+def identify(frame: FrameType) -> int:
+    """Return a number that no other running frame has. Unlike `id`, this runs no audit hook."""
+    return hash(frame)
+
+
+def find_running_line(identity: int) -> int | None:
+    """Return the current line of the caller to which `identify` has given this number, or None if it has returned."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and hash(frame) != identity:
+        frame = frame.f_back
+    return None if frame is None else frame.f_lineno
+
+
 def call_site() -> CallSite:
     """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
     lines = []

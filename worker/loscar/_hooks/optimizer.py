@@ -10,6 +10,8 @@ import inspect
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
+from operator import itemgetter
 from types import CellType
 from typing import Any, Protocol
 from weakref import ref
@@ -132,7 +134,7 @@ def has_scale(scaler: GradScaler) -> bool:
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    return [p for group in optimizer.param_groups for p in group["params"]]
+    return list(chain.from_iterable(map(itemgetter("params"), optimizer.param_groups)))
 
 
 def find_enclosing_optimizers() -> Sequence[Optimizer]:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from enum import IntEnum
+from functools import lru_cache
 from itertools import filterfalse
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from loscar._attach.deferred.safe_types import flatten, unflatten
+from loscar._attach.deferred.safe_types import Structure, flatten, unflatten, unflatten_arguments
 from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load_stand_ins, peek
 from loscar._hooks.tensors import iter_tensors
 
@@ -62,6 +63,12 @@ class DeferredBatch(Recorder):
         return self.defer_copy(stand_in)
 
     def apply(self, call: Call) -> Any:
+        # On a CPU, the usual `to(device)` changes nothing.
+        if call.name in CASTS and len(call.leaves) == 1 + len(call.constants) and self.owns(batch := call.leaves[0]):
+            template, arguments = batch.template, (call.structure, *call.constants)
+            if template.is_cpu and _leaves_cpu_tensor_alone(call.function, template.dtype, *arguments):
+                return batch
+
         own = list(filter(self.owns, call.tensors))
         others = filterfalse(self.owns, call.tensors)
         if own and not call.unsafe_leaves and all(type(x) is Tensor and not x.requires_grad for x in others):
@@ -97,6 +104,16 @@ class DeferredBatch(Recorder):
         keeps_length = call.name in SAME_SIZE and all(stand_in.template.dim() == template.dim() for stand_in in own)
         keeps_length |= call.name in ("view", "reshape") and call.leaves[1:2] == list(template.shape[:1])
         return self.record(call, template, known if known is KnownSizes.ALL or keeps_length else KnownSizes.NONE)
+
+
+@lru_cache(maxsize=256, typed=True)
+def _leaves_cpu_tensor_alone(cast: Any, dtype: torch.dtype, structure: Structure, *constants: object) -> bool:
+    """Return whether a cast with these further arguments returns a tensor as it is, whatever its strides."""
+    empty = torch.empty(0, dtype=dtype, device="cpu")
+    args, kwargs = unflatten_arguments([empty, *constants], structure)
+    with suppress(RuntimeError):
+        return "memory_format" not in kwargs and cast(*args, **kwargs) is empty
+    return False
 
 
 def _run_on_templates(call: Call, first: Tensor) -> Any:

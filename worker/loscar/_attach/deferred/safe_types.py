@@ -123,6 +123,14 @@ def unflatten(leaves: Iterator[Any], structure: Structure | None) -> Any:
     return cls(**mapping) if hasattr(cls, "__dataclass_fields__") else cls(mapping)
 
 
+def unflatten_arguments(leaves: list[Any], structure: Any) -> tuple[Any, dict[str, Any]]:
+    """Undo `flatten_arguments`, and faster than `unflatten` if the arguments are no containers."""
+    args, kwargs = structure.items
+    if any(args.items) or any(kwargs.items):
+        return unflatten(iter(leaves), structure)  # type: ignore[no-any-return]
+    return leaves[: len(args.items)], dict(zip(kwargs.keys, leaves[len(args.items) :], strict=True))
+
+
 def flatten_like(value: Any, structure: Structure | None) -> list[Any]:
     """Return the leaves of `value` in the order of the keys in `structure`. Raises ValueError if it has other items."""
     if structure is None:

@@ -29,6 +29,7 @@ from loscar._attach.deferred.safe_types import (
     flatten_like,
     is_dense_tensor,
     unflatten,
+    unflatten_arguments,
 )
 from loscar._hooks.script_clock import script_clock
 from loscar._hooks.tensors import DisableTorchFunctionSubclass, disable_dynamo, iter_tensors, make_subclass
@@ -103,7 +104,9 @@ class Call:
         needs_dispatch = any(map(hasattr, self.unsafe_leaves, repeat("__torch_function__")))
         if needs_dispatch or any(map(isinstance, self.tensors, repeat(StandIn))):
             leaves = [convert(leaf) if isinstance(leaf, StandIn) else leaf for leaf in self.leaves]
-            args, kwargs = unflatten(map(as_plain, leaves) if needs_dispatch else iter(leaves), self.structure)
+            args, kwargs = unflatten_arguments(
+                list(map(as_plain, leaves)) if needs_dispatch else leaves, self.structure
+            )
         with nullcontext() if needs_dispatch else DisableTorchFunctionSubclass(), script_clock.running:
             return self.function(*args, **kwargs)
 

@@ -40,7 +40,7 @@ from loscar._attach.loops.script_source import (
     walk_scope,
 )
 from loscar._hooks.bytecode import find_calling_lines, find_later_lines
-from loscar._hooks.frames import iter_callers, read_variables
+from loscar._hooks.frames import find_running_line, identify, read_variables
 
 
 class TrainingLoop:
@@ -240,7 +240,7 @@ class TrainingLoops:
             for loop in reversed(function.enclosing_loops(frame)):
                 loop.record_step(frame)
                 if not loop.is_over_optimizers:
-                    self._innermost = self._innermost or (id(frame), loop.node)
+                    self._innermost = self._innermost or (identify(frame), loop.node)
             callees.add(code.co_name)
 
     def running_loops(self) -> list[tuple[TrainingLoop, FrameType]]:
@@ -253,7 +253,8 @@ class TrainingLoops:
         if self._innermost is None:
             return False
         frame_id, node = self._innermost
-        return any(contains(node, frame.f_lineno) for frame in iter_callers() if id(frame) == frame_id)
+        line = find_running_line(frame_id)
+        return line is not None and contains(node, line)
 
     def outermost_range(self, *, accumulates: bool) -> range | None:
         """Return the range of the outermost loop around the current step, unless it may count micro-batches."""

@@ -35,10 +35,11 @@ class IterationDetector:
         self._first_offsets: list[int] = []  # Of the instructions that have made that call.
         self._has_loaded = False  # Whether a data loader has yielded that pass's batch.
 
-    def on_pass(self, site: CallSite | None) -> None:
+    def on_pass(self, site: CallSite, *, is_fast: bool) -> None:
         """Record the call of the model with which a pass is about to begin."""
-        self._first_site = site
-        self._first_offsets = [frame.f_lasti for frame in _list_callers()]
+        if not (is_fast and site == self._first_site):
+            self._first_site = site
+            self._first_offsets = [frame.f_lasti for frame in _list_callers()]
         self._has_loaded = self._batches.batch is not None
 
     def is_next_iteration(self, site: CallSite) -> bool:

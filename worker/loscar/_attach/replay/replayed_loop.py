@@ -162,7 +162,7 @@ class ReplayedLoop(Loop):
             self._discard_step()
 
         if not self._is_decided:
-            self._iterations.on_pass(site)
+            self._iterations.on_pass(site, is_fast=self.call_record.is_fast)
             self._follows_new_iteration = is_next_iteration
         return self._pass_weight(inputs)
 
@@ -240,6 +240,7 @@ class ReplayedLoop(Loop):
 
     def _end_forward_pass(self, losses: object) -> None:
         replay, weight, position = self._replay, self._pass_weight(), self.position
+        open_pass = replay.open_pass
 
         # A loop that clears its gradients only now shows late that it has left out the previous step.
         if self._follows_new_iteration and position.index > self._per_step and not self._zero_gradients.has_gradients:
@@ -252,10 +253,10 @@ class ReplayedLoop(Loop):
         is_usual = 2 * len(reasons) > len(self._skipped)
         self.skipping_cost.forward = Obstacle(mode(reasons)) if is_usual else None
         if not weight:
-            self._skipped.append(replay.open_pass or _UnreplayedPass(replay.obstacle))
+            self._skipped.append(open_pass or _UnreplayedPass(replay.obstacle))
 
         is_first_pass = self.position.num_passes <= NUM_DISCOVERY_PASSES
-        if is_first_pass and replay.open_pass is None and self.splitter is not None:
+        if is_first_pass and open_pass is None and self.splitter is not None:
             # If the next pass is replayed, its time lacks the forward pass.
             self.splitter.tell(WorkSplitter.ignore_pass_duration)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Iterable, Sequence
-from operator import itemgetter
+from itertools import repeat
+from operator import attrgetter, is_, itemgetter
 from typing import Any
 
 import torch
@@ -21,6 +22,8 @@ MAX_KEPT_NORMS = 4096
 
 MAX_KEPT_VALUES = 1 << 20
 """Size of the largest shared tensor that keeps its memory during computed passes."""
+
+_read_gradient, _requires_grad = attrgetter("grad"), attrgetter("requires_grad")
 
 
 class ZeroGradients:
@@ -104,8 +107,13 @@ class ZeroGradients:
             self.remove()
             self._allocate()
         candidates = [*self._views, *((p, zeros.clone()) for p, zeros in self._sparse)]
-        missing = [pair for pair in candidates if pair[0].grad is None and pair[0].requires_grad]
-        self._filled = missing if len(missing) == len(candidates) else [*self._find_holders(), *missing]
+        # A model may have hundreds of parameters, and usually all lack their gradient.
+        parameters = list(map(itemgetter(0), candidates))
+        if all(map(is_, map(_read_gradient, parameters), repeat(None))) and all(map(_requires_grad, parameters)):
+            self._filled = missing = candidates
+        else:
+            missing = [pair for pair in candidates if pair[0].grad is None and pair[0].requires_grad]
+            self._filled = [*self._find_holders(), *missing]
         self._is_step_filled = True
         for parameter, zeros in missing:
             parameter.grad = zeros

@@ -104,7 +104,7 @@ class Splitter:
 
     def needs_batch(self, step: int, index: int, distance: int) -> bool:
         """Return whether to load a micro-batch that follows the next one after `distance` passes."""
-        is_needed = self.tell(lambda splitter: splitter.needs_batch(step, index, distance))
+        is_needed = self._group.tell(lambda leader: leader.splitter.needs_batch(step, index, distance))
         return self.may_compute(step) if is_needed is None else is_needed
 
     def tell(self, report: Callable[[WorkSplitter], T]) -> T | None:
@@ -120,7 +120,7 @@ class Splitter:
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
         self._scale_statistics(1)
-        self.tell(lambda splitter: splitter.on_update(applies=applies))
+        self._group.tell(lambda leader: leader.splitter.on_update(applies=applies))
 
     def wait_for_device(self) -> None:
         """Let the device finish its work. An audited step does so before each pass, and before and after its update."""
