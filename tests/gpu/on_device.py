@@ -236,7 +236,8 @@ def test_fast_path_adds_no_wait_and_a_skipped_step_uploads_nothing(
             num_uploaded = gpu.uploaded_bytes()  # Since the previous call.
             if run.loop.call_record.is_fast:
                 fast_steps.append(step)
-                assert [report for report in reports if report.where] == []  # The script's own copies may wait.
+                # The script's own copies may wait, and so does the saving of the optimizer after some seconds.
+                assert [report for report in reports if report.where and "save_optimizers" not in report.where] == []
                 assert step % 2 or num_uploaded == 0
             reports.clear()
         run.session.close()

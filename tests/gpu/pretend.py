@@ -71,6 +71,7 @@ def load() -> None:
         _is_in_bad_fork=lambda: False,
         _lazy_init=lambda: None,
         device_count=lambda: 2,
+        mem_get_info=lambda device=None: (1 << 33, 1 << 33),
         current_device=lambda: accelerator.current_device_index(),
         set_device=lambda device: accelerator.set_device_index(device),
         synchronize=lambda device=None: accelerator.synchronize(device),

@@ -95,7 +95,7 @@ def test_site_with_fewer_samples_in_a_step_is_refused_on_all_ranks(processes: Pr
 
 
 @pytest.mark.parametrize("options", [["--split-work"], ["--steps", "40"]], ids=" ".join)
-def test_ranks_whose_loop_hides_its_last_step_need_the_number_of_steps(
+def test_ranks_whose_loop_hides_its_last_step_save_the_final_model(
     options: list[str], processes: Processes, tmp_path: Path
 ) -> None:
     source = Path(SCRIPT).read_text().replace("12, 20, 4", "12, 20, 2")
@@ -105,10 +105,10 @@ def test_ranks_whose_loop_hides_its_last_step_need_the_number_of_steps(
     wait_until(lambda: status_of(server.address).main_worker, "the main worker joins", WAIT_S)
     [other] = start_ranks(processes, server, tmp_path, "plain", 1, script="script.py")
     assert [main.wait(WAIT_S), other.wait(WAIT_S)] == [0, 0], main.err + other.err
-    if "--steps" in options:
-        models = (torch.load(tmp_path / name)["model"] for name in ("ddp2-1.pt", "plain1-0.pt"))
-        torch.testing.assert_close(*models, rtol=0, atol=0)
-    assert ("next time --steps 40" in main.err) == ("--steps" not in options)
+    models = [torch.load(tmp_path / name)["model"] for name in ("ddp2-1.pt", "plain1-0.pt")]
+    if "--steps" not in options:  # The files are corrected afterward, and equal counters would not identify a tensor.
+        models = [{name: tensor for name, tensor in model.items() if tensor.is_floating_point()} for model in models]
+    torch.testing.assert_close(*models, rtol=0, atol=0)
 
 
 def test_sites_whose_samplers_have_the_default_seed_are_told_to_change_it(processes: Processes, tmp_path: Path) -> None:

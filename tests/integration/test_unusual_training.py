@@ -59,14 +59,14 @@ def test_backward_pass_with_optimizer_steps_counts_once(processes: Processes, re
         step_in_backward(model) as [*_, optimizer],
         loscar.attach(server.address) if attached else loscar.join(server.address, model, optimizer=optimizer) as run,
     ):
-        passes = 0
-        while not run.finished:
+        passes, final_models = 0, []
+        while len(final_models) < 2:  # The loop takes one step after the end of the run.
+            passes += not run.finished
             model(torch.randn(2, 3)).square().mean().backward()
-            passes += 1
+            if run.finished:
+                final_models.append(nn.utils.parameters_to_vector(model.parameters()))
         assert (run.session if attached else run).steps == passes
-        final = nn.utils.parameters_to_vector(model.parameters())
-        model(torch.randn(2, 3)).square().mean().backward()
-        assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), final)
+        assert torch.equal(*final_models)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from typing_extensions import Self
 
 from loscar._sync.leader import Leader
+from loscar._sync.sample_counter import check_samples
 from loscar._sync.status import SessionStatus
 from loscar._sync.worker import Worker
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -199,7 +200,8 @@ class Session:
             1
         """
         if samples is not None:
-            self._worker.group.tell(lambda leader: leader.reporter.samples.report(samples))
+            count = check_samples(samples)
+            self._worker.group.tell(lambda leader: leader.reporter.samples.report(count))
         if loss is not None and not self._worker.step_counter.is_step_skipped and not self.finished:
             self.report_loss(loss)
         self._worker.step_counter.on_session_step()

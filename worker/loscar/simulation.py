@@ -192,7 +192,7 @@ class SimulatedLoop:
             return False
         self.own_batches.append((self._cursor.position - 1) * self._per_step // TICKS_PER_STEP)
         self._began_s = stats.clock()
-        stats.work.on_pass(self.step, self._per_step, is_own=True)
+        stats.on_pass(self.step, self._per_step, is_own=True)
         return True
 
     def train(self, take_step: Callable[[], Tensor]) -> Tensor:

@@ -37,7 +37,7 @@ class Loop:
 def test_every_moment_of_training_counts_for_one_activity() -> None:
     loop = Loop()
     loop.now_s += 1
-    loop.stats.work.on_pass(0, 2, is_own=False)
+    loop.stats.on_pass(0, 2, is_own=False)
     loop.now_s += 2
     with loop.stats.count_overhead():
         loop.now_s += 7

@@ -27,6 +27,7 @@ class Question(Enum):
     STEPS_AGAIN = True, "the run ends later, and the files that were saved meanwhile get the final model then"
     IS_LAST_ITERATION = False, "the ranks end the run only when the script does"
     IS_ENDLESS = False, "the script goes on skipping its steps"
+    IS_LAST_LOOP_ENDLESS = True, "a loop that no code follows is interrupted, although it might have ended"
     CAN_REPLAY = False, "every machine computes the forward pass"
     KEEPS_STATE = True, "every machine computes a trainer's first passes"
     CHANGES_VARIABLE = True, "every machine computes the forward pass, if it reads that variable"

@@ -1,6 +1,7 @@
 """`Leader`, the part of a worker that only its first process has. The training thread owns it.
 
-Its section "Decisions" is the complete list of the operations in which all processes of a worker take part.
+Its section "Decisions" lists everything that the first process decides for all. Beside these, the processes only pool
+facts of their own with `Group.gather`, such as whether their weights are finite and which saved states they can load.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from torch.optim import Optimizer
@@ -237,9 +239,13 @@ class Leader:
     def read_local_values(self) -> Floats:
         return self._model.read_values()
 
-    def read_file(self, read: Callable[[], T]) -> T:
-        """Return what `read` finds on the first process's disk, which the others may not share."""
-        return read()
+    def read_modification_time(self, path: Path) -> float | None:
+        """Return the time of a file on the first process's disk, which the others may not share, or None."""
+        return path.stat().st_mtime if path.exists() else None
+
+    def load_trainer_results(self, load: Callable[[], T]) -> T:
+        """Return the evaluations of an earlier process, which only the first one has saved."""
+        return load()
 
     def drain(self, timeout_s: float) -> bool:
         return self.synchronizer.drain(timeout_s)

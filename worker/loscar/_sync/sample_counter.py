@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 from collections import Counter, deque
 from collections.abc import Iterable
+from contextlib import suppress
 from math import prod
 from statistics import median_high
 from typing import SupportsIndex
@@ -42,14 +43,8 @@ class SampleCounter:
         self._seen: Counter[int] = Counter()  # In the current step, by the ID of the module.
         self._is_given = False
 
-    def report(self, samples: SupportsIndex) -> None:
-        """Record the size of a step as the user gives it. Raises ConfigError unless it is a non-negative integer."""
-        try:
-            count = operator.index(samples)
-        except TypeError:
-            count = None
-        if count is None or not 0 <= count < MAX_SAMPLES:
-            raise ConfigError(f"samples must be a non-negative integer, such as len(inputs), got {samples!r}")
+    def report(self, count: int) -> None:
+        """Record the size of a step as the user gives it."""
         if count == 0:  # A fully masked batch says nothing about the usual size of a step.
             return
         if not self._is_given:
@@ -82,6 +77,14 @@ class SampleCounter:
             batch = next((tensor for tensor in iter_tensors(inputs) if tensor.dim()), None)
             if batch is not None:
                 self._seen[id(module)] += _count_samples_or_tokens(batch)
+
+
+def check_samples(samples: SupportsIndex) -> int:
+    """Return the user's number of samples. Raises ConfigError unless it is a non-negative integer."""
+    with suppress(TypeError):
+        if 0 <= (count := operator.index(samples)) < MAX_SAMPLES:
+            return count
+    raise ConfigError(f"samples must be a non-negative integer, such as len(inputs), got {samples!r}")
 
 
 def _count_samples_or_tokens(batch: Tensor) -> int:

@@ -133,7 +133,6 @@ class TrainingStats:
         self.pass_weights: tuple[float, ...] = ()
         self.work = work or WorkMeter(self.read_busy_s)
         self.activity = ActivityLog(clock)
-        self.work.on_activity = self.activity.switch
         self.num_edits = 0
         self.constrained: tuple[Range, ...] = ()
         self.tables: tuple[Range, ...] = ()
@@ -226,6 +225,17 @@ class TrainingStats:
         self._last_wait_step = self.steps
         self.idle_s += waited_s
         self.activity.insert(Activity.WAITING, waited_s)
+
+    def on_pass(self, step: int, per_step: int, *, is_own: bool) -> None:
+        """Call `WorkMeter.on_pass`, and show the pass in the timeline."""
+        self.activity.switch(Activity.COMPUTING if is_own else Activity.SKIPPING)
+        self.work.on_pass(step, per_step, is_own=is_own)
+
+    def on_update(self, *, applies: bool) -> None:
+        """Call `WorkMeter.on_update`, and show the update in the timeline."""
+        if self.work.position is not None:  # Otherwise the step's passes have preceded the join.
+            self.activity.switch(Activity.COMPUTING if applies else Activity.SKIPPING)
+        self.work.on_update(applies=applies)
 
     def record_overhead(self, duration_s: float) -> None:
         """Record work for the run that has just ended."""

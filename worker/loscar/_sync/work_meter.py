@@ -13,7 +13,6 @@ from random import Random
 from statistics import fmean, median
 
 from loscar_core.protocol.messages import Validation, WorkReport
-from loscar_core.protocol.timeline import Activity
 
 MAX_SAMPLED_DURATIONS = 128
 MIN_TIMED_BATCHES = 3
@@ -26,8 +25,6 @@ UNMEASURED_OVERHEAD_S = 0.001
 
 UNMEASURED_JOIN_S = 0.7
 """Time by which joining and leaving may take longer than the server assumes for the speedup."""
-
-_ACTIVITIES = {True: Activity.COMPUTING, False: Activity.SKIPPING}
 
 
 class _Durations:
@@ -70,7 +67,6 @@ class WorkMeter:
         validation: The script's latest validation loss.
         position: The script's steps that have begun, if the run splits its work.
         is_interval_exact: Whether the device has no queued work at either end of the current interval.
-        on_activity: Called when a pass or an update begins, with whether it is computed or skipped.
     """
 
     def __init__(
@@ -85,7 +81,6 @@ class WorkMeter:
         self.validation: Validation | None = None
         self.position: int | None = None
         self.is_interval_exact = True
-        self.on_activity: Callable[[Activity], None] = lambda _: None
         self._clock = busy_clock
         self._core_wait_clock = core_wait_clock
         self._pass_error_s = pass_error_s
@@ -112,7 +107,6 @@ class WorkMeter:
 
     def on_pass(self, step: int, per_step: int, *, is_own: bool) -> None:
         """Begin to compute or skip one of the `per_step` micro-batches of the script's `step`, counted from 0."""
-        self.on_activity(_ACTIVITIES[is_own])
         if is_own:
             self._count_batch(1 / per_step)
         self._num_timed_steps += self.position not in (None, step + 1)
@@ -122,7 +116,6 @@ class WorkMeter:
     def on_update(self, *, applies: bool) -> None:
         """Begin to apply or omit the optimizer's update. The interval lasts until the next pass."""
         if self._interval is not None:
-            self.on_activity(_ACTIVITIES[applies])
             self._begin_interval(self._updates[applies], 0.0)
 
     def _count_batch(self, amount: float) -> None:

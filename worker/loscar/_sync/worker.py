@@ -82,10 +82,15 @@ class Worker:
         self._patches = Patches()
         self._drift_correction: DriftCorrection | None = None
 
-        is_step_skipped = partial(getattr, self.step_counter, "is_step_skipped")
-        self.group = group = make_group(
-            lambda size: Leader(make_servers(), size, self.last_saves, is_step_skipped, self._batches.stop_observing)
-        )
+        def make_leader(size: int) -> Leader:
+            is_step_skipped = partial(getattr, self.step_counter, "is_step_skipped")
+            return Leader(make_servers(), size, self.last_saves, is_step_skipped, self._batches.stop_observing)
+
+        try:
+            self.group = group = make_group(make_leader)
+        except BaseException:
+            flat_model.unflatten()
+            raise
         self._merge_check = MergeCheck(flat_model, has_replicas=group.size > 1)
         if not group.is_leader:  # The first rank speaks for the worker.
             log.addFilter(_is_error)

@@ -122,6 +122,10 @@ class Slot:
         self.knows_size = knows_size
         self.value: Any = None
 
+    def release_batch(self) -> None:
+        """Take all sizes for known, because the function that judges them refers to the batch."""
+        self.knows_size = lambda _: True
+
 
 class TrackedTensor(Tensor):
     """A tensor whose operations pass through a recorder."""
@@ -289,13 +293,14 @@ class Recorder:
         """Return an operand that keeps the values of one of this recorder's stand-ins if the script overwrites it."""
         return stand_in if stand_in.requires_grad else stand_in.clone()
 
-    def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None) -> None:
-        """Remember a call, whose result has the given `structure` and a leaf for each slot."""
+    def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None, function: Any = None) -> None:
+        """Remember a call, whose result has a `structure` and a leaf for each slot. `function` may replace its own."""
         leaves = [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in call.leaves]
         with DisableTorchFunctionSubclass():
             autocast = _read_autocast(call.tensors[0] if call.tensors else None)
         has_grad = torch.is_grad_enabled()
-        self._calls.append(DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
+        function = function or call.function
+        self._calls.append(DeferredCall(function, leaves, call.structure, slots, structure, has_grad, autocast))
 
     def _keep(self, tensor: Any) -> object:
         """Return the operand with which a deferred call will see the values that `tensor` has now."""

@@ -85,10 +85,10 @@ class EndlessLoopCheck:
         self._earlier_operands = dict(self._operands)
         self._loops.record_step()
         loops = (pair for pair in self._loops.running_loops() if not is_library_code(pair[1].f_code))
-        verdicts = [answers.decide(Question.IS_ENDLESS, self._is_endless(loop.node, frame)) for loop, frame in loops]
+        verdicts = [answers.decide(*self._judge_loop(loop.node, frame)) for loop, frame in loops]
         return all(gather(any(verdicts))) and self._num_steps > 1
 
-    def _is_endless(self, loop: Any, frame: FrameType) -> Answer:
+    def _judge_loop(self, loop: Any, frame: FrameType) -> tuple[Question, Answer]:
         filename, variables = frame.f_code.co_filename, read_variables(frame)
         increments = (node.target for node in ast.walk(parse(filename)) if isinstance(node, ast.AugAssign))
         counters = find_assigned([loop, *increments])
@@ -130,10 +130,9 @@ class EndlessLoopCheck:
             prospects.append(_Prospect.UNKNOWN)
 
         # A script's author puts code after a loop only if the loop ends.
+        question = Question.IS_ENDLESS if _has_later_code(loop, frame) else Question.IS_LAST_LOOP_ENDLESS
         prospect = max(prospects)
-        if prospect is _Prospect.UNKNOWN and _has_later_code(loop, frame):
-            return Answer.UNKNOWN
-        return Answer.of(prospect is not _Prospect.APPROACHING)
+        return question, Answer.UNKNOWN if prospect is _Prospect.UNKNOWN else Answer.of(prospect is _Prospect.NEVER)
 
     def _judge_condition(
         self,

@@ -65,13 +65,13 @@ class LoopStart(NamedTuple):
     Attributes:
         first_step: The script's step at which this process has started.
         settings: What must be equal on all machines.
-        supports_ranks: Whether the loop asks before a pass begins, so that several ranks can skip it together.
+        supports_ranks: Whether a trainer asks before a pass begins, so that several ranks can skip it together.
     """
 
     make_loop: Callable[[LoopSetup], Loop]
     first_step: int
     settings: dict[str, object]
-    supports_ranks: bool
+    supports_ranks: bool = False
 
 
 class Loop:
@@ -116,7 +116,9 @@ class Loop:
         self._is_training_mode = True  # Of the model in the latest pass.
 
         if (splitter := setup.splitter) is not None:
-            position.begin_step(splitter.settings.first_step + setup.first_step.num_omitted_steps)
+            # A trainer counts its steps itself, and earlier overflows belong to its search for a learning rate.
+            num_omitted_steps = 0 if setup.source_loops is None else setup.first_step.num_omitted_steps
+            position.begin_step(splitter.settings.first_step + num_omitted_steps)
             self.plateau = PlateauSchedule(splitter, position, worker.flat_model.parameters)
             self.plateau.watch(setup.patches, setup.schedulers)
             if setup.source_loops is not None:

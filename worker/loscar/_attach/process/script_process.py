@@ -106,7 +106,8 @@ class ScriptProcess:
         if "LOCAL_RANK" in os.environ:
             call_in_forked_children(_shield_loader_process)
         watch_weight_files(Patches())
-        if TrainingRecord.precedes_this_process(self._report_dir):
+        self._is_further_training = TrainingRecord.precedes_this_process(self._report_dir)
+        if self._is_further_training:
             self._train_alone()
             return
         hide_existing_objects()
@@ -115,6 +116,7 @@ class ScriptProcess:
         if not is_main_worker():
             mute_future_trackers(Patches())
 
+        self._step_patches.observe_steps(self)  # First, so that a signal finds the optimizer as the script has set it.
         self._outer_block = AttachContext(None, exit_on_finish=False, options={"name": self._name}, spans_process=True)
         self._block = self._outer_block.__enter__()  # The block that has the session.
         intercept_joins(self._join, self._override)
@@ -191,8 +193,8 @@ class ScriptProcess:
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running.
             self._block.exit_marker = self._report_dir / FIRST_EXITED_FILE
-        if not session._worker.group.stops_together:
-            self._step_patches.observe_steps(self)
+        if session._worker.group.stops_together:
+            self._step_patches.close()
         self._report_join(session)
         return session
 
@@ -332,11 +334,11 @@ class ScriptProcess:
         return time.monotonic() < self._first_signal_s + MAX_RANK_WAIT_S
 
     def before_step(self, _: object) -> None:
-        """Only a further training and the ranks of a worker observe the optimizers' steps."""
-        if self._block.worker is None:
+        """Announce a further training, or let ranks act on a signal."""
+        if self._is_further_training:
             self._step_patches.close()
             log.info("%s, so this machine runs this one alone", FURTHER_TRAINING, extra=KEY_FACT)
-        else:
+        elif self._block.worker is not None:
             self._stop_ranks_together(self._block.worker.group)
 
     def after_step(self, _: object) -> None:

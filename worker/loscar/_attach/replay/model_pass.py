@@ -252,9 +252,9 @@ class ModelPass(Recorder):
                 results.append(self.make_stand_in(template, slot, classify(template)))
             else:
                 results.append(None if leaf is NoneType else DeferredObject(self, slot))
-        if call.name:  # The call of a module records its result by itself.
-            call.function = partial(self._run_late, call.function, recording)
-        self.defer(call, slots, recording.structure)
+        # The call of a module records its result by itself.
+        function = partial(self._run_late, call.function, recording) if call.name else call.function
+        self.defer(call, slots, recording.structure, function)
         if call.target is None:
             return unflatten(iter(results), recording.structure)
         change_class(call.target, type(results[0]))
@@ -285,7 +285,7 @@ class ModelPass(Recorder):
         if held and not all(isinstance(tensor, Metric) for tensor in filter(is_pending, held)):
             self.compute("the script keeps the model's outputs beyond their batch")
         for tensor in held:
-            tensor.slot.knows_size = lambda _: True  # The old function refers to the batch.
+            tensor.slot.release_batch()
             load_stand_ins(tensor)
         self._calls.clear()
         self._repetitions.clear()

@@ -135,9 +135,7 @@ class LocalState:
         self._has_warned = False
         self._schedule_save(worker.flat_model.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
         marker = self._directory / ".gitignore"
-        self.created_at = group.ask(
-            "a search for earlier states", Leader.read_file, lambda: marker.stat().st_mtime if marker.exists() else None
-        )
+        self.created_at = group.ask("a search for earlier states", Leader.read_modification_time, marker)
         if not marker.exists():
             with suppress(OSError):
                 self._directory.mkdir(parents=True, exist_ok=True)

@@ -46,6 +46,7 @@ from loscar._sync.worker import Worker
 from loscar._torch.cuda_graphs import refuse_capture
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar_core.errors import LoscarError
 from loscar_core.project.script_report import no_optimizer_step_error
 from loscar_core.system.log_handler import KEY_FACT
 
@@ -71,6 +72,7 @@ class Observing(Stage):
         self._block = block
         self._called_ids: set[int] = set()  # Of the outermost modules that the training has called.
         self._has_trainer = False
+        self._refusal: LoscarError | None = None  # If the script has joined, but its work cannot be split.
         self._begin()
 
     def _begin(self) -> None:
@@ -156,6 +158,8 @@ class Observing(Stage):
     def before_step(self, optimizer: Optimizer) -> None:
         refuse_capture()
         optimizer = unwrap_optimizer(optimizer)
+        if self._refusal is not None:
+            raise self._refusal
         if is_tuning():  # The passes so far are not part of the training.
             self.close()
             self._begin()
@@ -209,7 +213,11 @@ class Observing(Stage):
                 block.enter(OwnPace(training, None if self._has_trainer else self._find_loops()))
                 found.update_optimizer_copies()
                 return worker
-            sharing = Sharing(training, self._hooks, optimizer, self._describe_step(), trainer)
+            try:
+                sharing = Sharing(training, self._hooks, optimizer, self._describe_step(), trainer)
+            except LoscarError as error:
+                self._refusal = error
+                raise
             block.enter(sharing)
 
         # Joining has replaced the weights by the global model.

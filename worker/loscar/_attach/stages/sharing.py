@@ -77,9 +77,9 @@ class Sharing(Following):
         worker, model = training.worker, training.worker.flat_model
         OMITTED_UPDATES.require()
         _check_start(worker, first_step)
-        start, source_loops = (trainer, None) if trainer else _describe_plain_loop(worker, optimizer, first_step)
-        if worker.group.needs_whole_steps and not start.supports_ranks:
+        if worker.group.needs_whole_steps and not (trainer.supports_ranks if trainer else first_step.num_questions):
             raise cannot_split_error(*LOOP_WITH_RANKS)
+        start, source_loops = (trainer, None) if trainer else _describe_plain_loop(worker, optimizer, first_step)
         if worker.group.size > 1 and is_schedule_free(optimizer):
             raise cannot_split_error("its ranks use a schedule-free optimizer", "use another optimizer")
 
@@ -190,7 +190,7 @@ def _describe_plain_loop(worker: Worker, optimizer: Optimizer, first: FirstStep)
     loops.record_step()
     epochs = None if step else loops.outermost_range(accumulates=len(first.backward_sites) > 1)
     kind = AskingLoop if first.num_questions else ReplayedLoop
-    return LoopStart(kind, step, {"the loop": epochs} if epochs else {}, supports_ranks=kind is AskingLoop), loops
+    return LoopStart(kind, step, {"the loop": epochs} if epochs else {}), loops
 
 
 def _find_schedulers(worker: Worker) -> list[LRScheduler]:

@@ -205,7 +205,7 @@ class TrainerIntegration:
         if loop is not None and loop.is_behind:
             assert loop.local_state is not None
             saved = loop.worker.group.ask(
-                "the trainer's results", Leader.read_file, partial(loop.local_state.load, "trainer")
+                "the trainer's results", Leader.load_trainer_results, partial(loop.local_state.load, "trainer")
             )
         self._evaluated_until, results = saved or (0, None)
         return results

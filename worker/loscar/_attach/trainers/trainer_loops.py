@@ -231,7 +231,7 @@ class LightningLoop(_TrainerLoop):
     @classmethod
     def describe(cls, trainer: Any) -> LoopStart:
         settings = {"the trainer's gradient_clip_val": trainer.gradient_clip_val}
-        return LoopStart(partial(cls, trainer), int(trainer.global_step), settings, supports_ranks=False)
+        return LoopStart(partial(cls, trainer), int(trainer.global_step), settings)
 
     def __init__(self, trainer: Any, setup: LoopSetup) -> None:
         super().__init__(trainer, setup)

@@ -75,7 +75,7 @@ class PassTimer:
         return self._started_s > 0 and excess_s > 0 and excess_s > MIN_PAUSE_PASSES * self.computed.mean_s
 
     def start(self, step: int, per_step: int, *, is_own: bool, is_audited: bool = True) -> None:
-        self._stats.work.on_pass(step, per_step, is_own=is_own)
+        self._stats.on_pass(step, per_step, is_own=is_own)
         self._stats.work.is_interval_exact = self._is_synchronous or is_audited
         self.running = self.computed if is_own else self.skipped
         self.running.count += 1
@@ -109,6 +109,6 @@ class PassTimer:
         self._started_s += duration_s
 
     def on_update(self, *, applies: bool) -> None:
-        self._stats.work.on_update(applies=applies)
+        self._stats.on_update(applies=applies)
         if applies and self.running is self.skipped:
             self._record_duration()  # The update is no cost of skipping.
