@@ -190,7 +190,8 @@ def test_comparison_on_different_data_includes_drift_correction(
     flags = [*UNTUNED, "--workers", "2", "--duration", "2s", "--link", "20ms", "--partition", "by-label", "--json"]
     assert main(["compare", *flags, "--output", str(tmp_path)]) == 0
     rows = {row["method"]: row for row in json.loads(capsys.readouterr().out)["runs"]}
-    assert rows["drift-correction"]["bytes_up"] > rows["loscar"]["bytes_up"]
+    # The default notices that the data differ, and then sends gradients too. The option sends them from the start.
+    assert rows["drift-correction"]["bytes_up"] >= rows["loscar"]["bytes_up"]
     assert rows["drift-correction"]["loss"] != rows["loscar"]["loss"]
 
 
