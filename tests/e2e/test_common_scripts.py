@@ -104,7 +104,7 @@ def test_script_that_unfreezes_layers_is_refused_and_its_training_is_saved(
     """Transformers 5.23.0 gives its optimizer only the trainable parameters (`Trainer.create_optimizer`)."""
     pytest.importorskip({"plain": "torch", "trainer": "transformers"}[loop])
     main, _ = train_on_two_machines(processes, tmp_path, command(loop, **arguments), ModelChangedError.exit_code)
-    assert main.err.count("the script now trains parameters") == 1
+    assert main.err.count("loscar: the script now trains parameters") == 1  # The summary repeats the cause.
     assert (
         read_statuses((tmp_path / RUN_MODEL).parent)[-1].micro_batches["trained"]
         == NUM_SAMPLES // staged_script.BATCH_SIZE
@@ -134,7 +134,7 @@ def test_second_training_with_unfrozen_layers_is_refused(processes: Processes, t
     pytest.importorskip("transformers")
     script = command("trainer", trains_twice=True)
     main, _ = train_on_two_machines(processes, tmp_path, script, ModelChangedError.exit_code)
-    assert main.err.count("the script now trains parameters") == 1
+    assert main.err.count("loscar: the script now trains parameters") == 1  # The summary repeats the cause.
     assert "head.weight" in load_file(tmp_path / RUN_MODEL)
     assert not list(tmp_path.glob("*/model.pt"))
 
