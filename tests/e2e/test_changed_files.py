@@ -183,4 +183,4 @@ def test_machine_with_another_version_of_a_package_is_refused(
     launch = project.launch("--min-workers", "2")
     join = other.start("join", launch.wait_for_join_url(WAIT_S))
     assert (launch.wait(WAIT_S), join.wait(WAIT_S)) == (0, 3), launch.err + join.err
-    assert re.findall(r"--metadata (\S+)=", join.err) == ["src/tagger/model.py"]
+    assert re.findall(r"^loscar: .*--metadata (\S+)=", join.err, re.MULTILINE) == ["src/tagger/model.py"]

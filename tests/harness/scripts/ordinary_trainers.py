@@ -27,6 +27,9 @@ NUM_SAMPLES = EPOCH_STEPS * BATCH_SIZE
 
 record: dict[str, Any] = {"evaluations": 0, "orders": []}
 
+OWN_NAME = {"2": None}
+"""The script's second argument is the name of its machine, so it may differ."""
+
 
 def draw_from_all_generators() -> int:
     return random.randrange(1000) + np.random.randint(1000) + int(torch.randint(1000, ()))
@@ -91,7 +94,7 @@ def trainer(name: str, address: str | None) -> None:
         report_to=["tensorboard", "wandb"],
         use_cpu=True,
     )
-    callbacks: Any = [LoscarCallback(address, name=name)] if address else []
+    callbacks: Any = [LoscarCallback(address, name=name, metadata=OWN_NAME)] if address else []
     fitter = Trainer(model, arguments, train_dataset=samples, eval_dataset=samples[:1], callbacks=callbacks)
     fitter.log({"before": 1})
     fitter.train(resume_from_checkpoint=name == "other")
@@ -139,7 +142,7 @@ def lightning(name: str, address: str | None) -> None:
     saver = pl.callbacks.ModelCheckpoint("out", "best", monitor="val_loss", save_last=True)
     callbacks = [saver, pl.callbacks.LearningRateMonitor(), pl.callbacks.EarlyStopping("val_loss", patience=9)]
     if address:
-        callbacks.append(LoscarCallback(address, name=name))
+        callbacks.append(LoscarCallback(address, name=name, metadata=OWN_NAME))
     else:
         for logger in loggers:
             logger.log_hyperparams({"before": 1})

@@ -50,7 +50,8 @@ def train(server: str, name: str, seed: int, step_time: float, folder: str, **_:
     with (
         Path(folder, f"{name}.computed").open("a", buffering=1) as computed,
         internal_join_options(observer=audit_log),
-        loscar.attach(server, name=name, exit_on_finish=True) as run,
+        # This option precedes the worker's own settings on its command line.
+        loscar.attach(server, name=name, exit_on_finish=True, metadata={"exit-with-parent": None}) as run,
     ):
         for number in count():
             batch = next(batches)
