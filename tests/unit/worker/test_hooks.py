@@ -65,8 +65,11 @@ def test_other_step_wrapper_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_other_loader_processes_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     check_again(loader.LOADER_CONTROL, monkeypatch)
-    monkeypatch.setattr(loader, "PROCESS_ITERATOR_ATTRIBUTES", (*loader.PROCESS_ITERATOR_ATTRIBUTES, "_renamed"))
-    assert loader.LOADER_CONTROL.obstacle.endswith("lacks a loader's iterator._renamed")
+    loaders = torch.utils.data.dataloader
+    methods = {"_try_put_index": None, "_get_data": None}
+    other = type("OtherIterator", (loaders._SingleProcessDataLoaderIter,), methods)
+    monkeypatch.setattr(loaders, "_MultiProcessingDataLoaderIter", other)
+    assert "a loader's iterator._task_info" in loader.LOADER_CONTROL.obstacle
 
 
 def test_worker_uses_no_private_name_of_pytorch_that_is_not_declared() -> None:
