@@ -18,6 +18,8 @@ import loscar
 from tests.harness.processes.commands import Processes
 from tests.harness.protocol.session_engine import leader_of
 
+pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
+
 SITE = """
 import sys, time, torch
 from torch import nn
@@ -104,7 +106,6 @@ def take_step(model: nn.Module, optimizer: SGD) -> None:
     optimizer.zero_grad()
 
 
-@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_length_of_a_loop_over_a_loader_is_reported(processes: Processes) -> None:
     with loscar.attach(processes.server("--min-workers", "1").address) as run:
         model = nn.Linear(3, 1)
@@ -120,7 +121,6 @@ def test_length_of_a_loop_over_a_loader_is_reported(processes: Processes) -> Non
         assert run.finished
 
 
-@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_file_saved_before_an_unforeseen_end_gets_the_final_model(processes: Processes, tmp_path: Path) -> None:
     with loscar.attach(processes.server("--min-workers", "1", "--wire-dtype", "int4").address):
         model = nn.Linear(3, 1)

@@ -51,8 +51,13 @@ def see(*values: object) -> None:
     """Record values that must be the same on each worker as in the lone script."""
     _record["seen"].append(repr([value.tolist() if isinstance(value, Tensor) else value for value in values]))
     if str(len(_record["seen"]) - 1) == os.environ.get("LAST_MEETING"):
-        Path("arrived").touch()  # The peer may still wait at the first meeting.
+        release_peer()
         _meet_peer("ending")
+
+
+def release_peer() -> None:
+    """End the peer's wait at the first meeting, because this worker is about to wait for that peer."""
+    Path("arrived").touch()
 
 
 def _meet_peer(file_name: str) -> None:
