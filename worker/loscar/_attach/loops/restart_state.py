@@ -10,12 +10,10 @@ from typing import Any
 from torch.optim import Optimizer
 
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import POSITION_KEY
 from loscar._attach.splitting.splitter import Splitter
 from loscar._hooks.files import MODEL_WRITERS
 from loscar._hooks.patches import Patches
-from loscar._sync.splitting.work_splitting import cannot_split_error
 from loscar._sync.worker import Worker
 from loscar_core.split_work.micro_batches import behind_run_error
 from loscar_core.system.log_handler import KEY_FACT
@@ -26,19 +24,6 @@ CATCHING_UP_WARNING = (
     "the script skips forward from step %d: ignore what it logs and saves until training continues. "
     "Its own variables start anew (docs/runs.md)"
 )
-
-
-def find_first_step(optimizer: Optimizer, start_id: str) -> int:
-    """Return the step that the optimizer's loaded state shows, or 0. Raises ConfigError if another run has saved it."""
-    saved_id, _, step = optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
-    if saved_id == start_id:
-        return int(step)
-    if has_stepped(optimizer):
-        raise cannot_split_error(
-            "it resumes from a checkpoint that this run did not write, so its step is unknown",
-            "start the script from its first step with a new optimizer, and it will skip forward",
-        )
-    return 0
 
 
 class RestartState:

@@ -16,7 +16,7 @@ from loscar._attach.loops.first_step import FirstStep
 from loscar._attach.loops.loop import LoopStart
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.loop_setup import LoopSetup
-from loscar._attach.loops.restart_state import find_first_step
+from loscar._attach.loops.own_checkpoint import find_first_step
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.splitting.script_settings import describe_script
