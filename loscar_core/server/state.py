@@ -182,10 +182,19 @@ class ServerState:
         return math.inf if self.phase is ServerPhase.FINISHED else max(self.now, self.split_run.scheduler.plan_due_s)
 
     @property
-    def has_interrupted_worker(self) -> bool:
-        """Whether a script that a signal or an error has ended is still sending its last steps."""
-        workers = self.split_run.scheduler.workers.values()
-        return any(worker.report.is_interrupted and worker.disconnected_s is None for worker in workers)
+    def awaits_last_steps(self) -> bool:
+        """Whether a script is still training or sending its last steps, because it is ending or the run pauses."""
+        scheduler, aggregator = self.split_run.scheduler, self.handler.aggregator
+        for member in self.members.workers():
+            worker = scheduler.workers.get(member.incarnation)
+            if worker is None or aggregator is None:
+                continue
+            if worker.report.is_interrupted or worker.report.is_leaving:
+                return True
+            is_stopping = scheduler.pause.tick > 0 and scheduler.is_responsive(worker, self.now)
+            if is_stopping and (worker.held or not aggregator.has_sent_all_steps(member)):
+                return True
+        return False
 
     @property
     def run_name(self) -> str:

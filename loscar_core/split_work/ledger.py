@@ -23,7 +23,7 @@ MAX_OLD_GAPS = 256
 """Number of untrained ranges that the ledger remembers, in case a disconnected worker has trained them after all."""
 
 MAX_HARMLESS_UNTRAINED_FRACTION = 0.02
-"""Fraction of untrained micro-batches above which a run is incomplete. Every worker that leaves takes a few with it."""
+"""Fraction of untrained micro-batches above which a run is incomplete. Every worker that dies takes a few with it."""
 
 MAX_DONE_RANGES = 30_000
 """Limit of all ranges in a ledger, with which it still fits into a checkpoint."""

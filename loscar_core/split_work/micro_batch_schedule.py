@@ -3,9 +3,11 @@
 A plan reaches two windows and a round trip ahead, so the next one arrives before a queue is empty. A report only
 updates its own worker and the ledger. All work that visits every worker happens in `plan`.
 
-A tick is free if it is neither done nor held. The ticks of a worker that leaves or falls behind become free again, and
-go to a worker whose loop has not passed them. A loop cannot go back, so a worker that dies takes up to two windows of
-its work with it. While the main worker evaluates, the others train on up to its next evaluation.
+A tick is free if it is neither done nor held. The ticks of a worker that fails or falls behind become free again, and
+go to a worker whose loop has not passed them. A loop cannot go back, so a worker that leaves first trains its ticks,
+and one that dies takes up to two windows of its work with it.
+
+While the main worker evaluates, the others train on up to its next evaluation.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from loscar_core.split_work.micro_batches import (
     MicroBatchReport,
     TickRange,
 )
+from loscar_core.split_work.pause import Pause
 from loscar_core.split_work.ranges import (
     MAX_REPORTED_RANGES,
     add_range,
@@ -110,6 +113,7 @@ class MicroBatchScheduler:
     ) -> None:
         self.ledger = Ledger(ledger)
         self.end = LoopEnd()
+        self.pause = Pause()
         self.workers: dict[bytes, ScheduledWorker] = {}
         self.main: ScheduledWorker | None = None
         self.reference: ScheduledWorker | None = None
@@ -149,6 +153,10 @@ class MicroBatchScheduler:
     def has_work_left(self, worker: ScheduledWorker) -> bool:
         """Return whether a worker holds a micro-batch before the loop's end, or may yet inherit one."""
         return self.end.count_ticks_left(worker) > 0 or (self._awaits_returns and worker.is_at_work)
+
+    def is_responsive(self, worker: ScheduledWorker, now: float) -> bool:
+        """Return whether a loop is likely to train its ticks soon."""
+        return not (worker.is_stalled or worker.report.is_failing or self._is_silent(worker, now))
 
     # --- Reports --------------------------------------------------------------------------------------------
 
@@ -215,6 +223,11 @@ class MicroBatchScheduler:
             self._rate_decisions = decisions
             self._schedule_plan(is_early=True)
 
+    def request_pause(self) -> None:
+        """Let all loops stop at the same step, because the server is about to exit."""
+        self.pause.is_requested = True
+        self._schedule_plan(is_early=True)
+
     def _adopt_assignments(self, worker: ScheduledWorker, report: MicroBatchReport, now: float) -> None:
         """Let a worker keep the ticks that it got before an interruption, unless another worker has them by now."""
         self._may_hold_done_ticks = True
@@ -241,13 +254,15 @@ class MicroBatchScheduler:
         self.end.update(self.workers.values(), self.main, self._is_lagging, now)
         connected = [worker for worker in self.workers.values() if worker.disconnected_s is None]
         self._follow_positions(connected, now)
+        self.pause.update(connected, self.main, max(self._frontier, self._run_position), self._heartbeat_s, now)
 
         # A tick that nobody has claimed from a previous server may belong to a worker that is about to return.
         is_restarting = now < self._inherited_s + 2 * self._heartbeat_s
         self._awaits_returns = is_restarting and bool(self._find_free(self.ledger.position, self._frontier))
         able = [w for w in connected if w.report.wants_work and not (w.is_kept_idle or self._is_silent(w, now))]
+        able = [w for w in able if not w.report.is_leaving or w is self.main]  # That one stays until the pause.
         if able and not self._awaits_returns:
-            self._assign(able, now)
+            self._assign(self._relieve_failing(able), now)
 
         # Summarize the plan for the workers.
         del self._recent[: -max(MIN_SHARE_SAMPLES, SHARE_SAMPLES_PER_WORKER * len(connected))]
@@ -266,6 +281,7 @@ class MicroBatchScheduler:
         elif self.end.has_given_up(worker):
             run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
         worker.frontier = worker.report.frontier if self._awaits_returns else self._frontier
+        is_dismissed = worker.report.is_leaving and worker is not self.main
         return MicroBatchAssignment(
             frontier=worker.frontier,
             held=tuple(worker.queue[:MAX_REPORTED_RANGES]),
@@ -279,6 +295,7 @@ class MicroBatchScheduler:
             loop_end=self.end.tick,
             rate_backoff=rate_backoff,
             rate_decisions=self._describe_rates(),
+            is_last=is_dismissed or 0 < self.pause.tick <= worker.frontier,
         )
 
     def _describe_rates(self) -> RateDecisions | None:
@@ -297,7 +314,7 @@ class MicroBatchScheduler:
 
         # After a restart, a loop that has not returned yet may be further behind.
         if now >= self._inherited_s + RECONNECT_WINDOW_S:
-            positions = (w.report.position for w in connected if w.has_trained or w.has_received_work)
+            positions = (w.planned_position for w in connected if w.has_trained or w.has_received_work)
             ledger.position = max(ledger.position, min(positions, default=0))
 
         unsettled = subtract_merged_ranges([(ledger.position, MAX_TICK + 1)], ledger.done)[:1]
@@ -307,6 +324,18 @@ class MicroBatchScheduler:
             unsettled += worker.held[:1]
         self._may_hold_done_ticks = False
         ledger.move_watermark(min(unsettled)[0])
+
+    def _relieve_failing(self, able: Sequence[ScheduledWorker]) -> Sequence[ScheduledWorker]:
+        """Free those ticks of failing loops that a healthy one has not passed, and return the loops that get work."""
+        healthy = [worker for worker in able if not worker.report.is_failing]
+        if not healthy:  # The script itself is at fault, and may yet recover.
+            return able
+        position = self.shape.round_up(min(worker.report.position for worker in healthy))
+        for worker in able:
+            if worker.report.is_failing:
+                worker.queue = split_ranges(worker.queue, position)[0]
+                self.ledger.is_estimate = True  # Its last micro-batches count as done, although they had no effect.
+        return healthy
 
     def _assign(self, able: Sequence[ScheduledWorker], now: float) -> None:
         """Move the work of delayed and departed loops to others, and then assign new work."""
@@ -327,9 +356,13 @@ class MicroBatchScheduler:
             self._assign_leftovers(punctual, [self._find_reach(worker, now) for worker in punctual], now)
             self._assign_leftovers(able, positions, now)
 
+        self._awaits_main = False
+        if self.pause.tick:
+            self._extend(punctual, free, self.pause.tick, math.inf, now)
+            return
+
         # An evaluation must not see later steps, so the plan passes it only when the main worker is about to get there.
         main = self._find_running_main(now)
-        self._awaits_main = False
         if main is not None and main in able and main.report.position < main.report.next_pause:
             self._extend(punctual, free, main.report.next_pause, horizon_s, now)
             if self._frontier < main.report.next_pause:

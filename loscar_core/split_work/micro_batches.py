@@ -214,6 +214,8 @@ class MicroBatchReport:
         probes: One for each dataset that the loop's first step reads, until the first reply.
         num_ranks: Number of processes that form the worker, each of which has `per_step` micro-batches in a step.
         samples_per_step: Number of samples in a full step on all ranks together, or 0 if only `steps` show it.
+        is_failing: Whether the loop's weights or recent losses are not finite, so that other loops should get its work.
+        is_leaving: Whether a signal has asked the loop to stop, so that it only trains the ticks that it holds.
     """
 
     per_step: int
@@ -241,6 +243,8 @@ class MicroBatchReport:
     probes: tuple[DatasetProbe, ...] = ()
     num_ranks: int = 1
     samples_per_step: int = 0
+    is_failing: bool = False
+    is_leaving: bool = False
 
     @property
     def wants_work(self) -> bool:
@@ -291,6 +295,7 @@ class MicroBatchAssignment:
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         rate_backoff: How much of their scaled learning rate SGD and RMSprop give up, from 0 for none to 1 for all.
         rate_decisions: The main worker's, or None if its script makes none or it is not there to make them.
+        is_last: Whether no further ticks follow, because the loop is leaving or the run pauses at `frontier`.
     """
 
     frontier: int
@@ -305,6 +310,7 @@ class MicroBatchAssignment:
     loop_end: int = 0
     rate_backoff: float = 0.0
     rate_decisions: RateDecisions | None = None
+    is_last: bool = False
 
     def __post_init__(self) -> None:
         are_shares_valid = 0 < self.largest_share <= 1 <= self.cells_per_step and 0 <= self.rate_backoff <= 1
@@ -364,6 +370,7 @@ class MicroBatchCursor:
         assignment: The worker's part of the server's latest plan.
         receipt: The server's latest reply to a report.
         is_early: Whether an early report is due.
+        is_leaving: Whether the loop wants no further ticks.
         upcoming: The assigned ticks from `position` on.
     """
 
@@ -374,6 +381,7 @@ class MicroBatchCursor:
         self.receipt = MicroBatchReceipt()
         self._report_at = 0
         self.is_early = False
+        self.is_leaving = False
         self._empty: list[TickRange] = []
         self._begun: list[TickRange] = []  # Computed, but the optimizer has not used their gradients yet.
         self._own_starts: set[int] = set()  # Of the computed micro-batches of the current step.
@@ -388,6 +396,11 @@ class MicroBatchCursor:
         if len(ranges) < 2:
             return 1.0
         return max(1.0, (ranges[-1][0] - ranges[0][0]) / total_length(ranges[:-1]))
+
+    @property
+    def has_trained_all(self) -> bool:
+        """Whether the optimizer has trained the ticks of the server's last assignment."""
+        return self.assignment.is_last and not (self._begun or self.upcoming)
 
     def share_of_step(self, step: int) -> float:
         """Return the fraction of the current step that this worker has yet to compute, or 0 if it is not known."""
@@ -423,6 +436,7 @@ class MicroBatchCursor:
             empty=tuple(self._empty[-MAX_REPORTED_RANGES:]),
             watermark=self.assignment.watermark,
             is_early=is_early,
+            is_leaving=self.is_leaving,
         )
 
     def on_assignment(self, assignment: MicroBatchAssignment) -> None:
@@ -451,7 +465,9 @@ class MicroBatchCursor:
                 break
             if tick < stop:
                 return True
-        return False if tick < self.assignment.frontier else None
+        # A leaving loop has to reach the optimizer step that uses its last micro-batch, whoever gets those in between.
+        is_decided = tick < self.assignment.frontier or (self.is_leaving and self.assignment.is_last)
+        return False if is_decided else None
 
     def begin(self, step: int, index: int, per_step: int, *, is_own: bool) -> None:
         """Record that the loop computes or skips its next micro-batch."""

@@ -161,7 +161,9 @@ class ScheduledWorker:
     @property
     def status(self) -> tuple[bool, ...]:
         """The facts whose change calls for a new plan."""
-        return self.disconnected_s is None, self.report.has_ended, self.report.is_interrupted, self.is_stalled
+        report = self.report
+        reported = report.has_ended, report.is_interrupted, report.is_failing, report.is_leaving
+        return self.disconnected_s is None, self.is_stalled, *reported
 
     def is_running(self, now: float) -> bool:
         """Return whether the loop is connected, and has neither ended nor hung."""
@@ -171,6 +173,11 @@ class ScheduledWorker:
     def is_at_work(self) -> bool:
         """Whether the loop has trained or holds ticks, and has not announced its end."""
         return self.report.wants_work and (self.has_trained or bool(self.report.held))
+
+    @property
+    def planned_position(self) -> int:
+        """The loop's position, without the unassigned ticks that it skips while it leaves."""
+        return min(self.report.position, self.report.frontier) if self.report.is_leaving else self.report.position
 
     @property
     def is_stalled(self) -> bool:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import _thread
 import signal
+import sys
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -21,6 +24,14 @@ _SYSTEM_SIGNAL_NAMES = ("SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "S
 """Signals whose repeats are ignored, because some repeat automatically: SIGXCPU, for example, is sent every second.
 Windows has only SIGBREAK, which is Ctrl+Break.
 """
+
+
+def signal_main_thread(number: signal.Signals) -> None:
+    """Let the main thread handle a signal. Except on Windows, this also ends a blocking call there."""
+    if sys.platform == "win32":
+        _thread.interrupt_main(number)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
 
 
 class ShutdownSignalHandler:

@@ -7,6 +7,8 @@ The schedule knows neither the model nor the network, so sessions and simulation
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum
 
 from loscar_core.protocol.round_plan import RoundPlan
@@ -66,6 +68,17 @@ class SyncSchedule:
         """Join each round at once from now on, because training has ended."""
         self.local_steps = self.overlap_steps = 0
         self.is_explicit = False
+
+    @contextmanager
+    def pausing(self) -> Iterator[None]:
+        """Join each round at once during the block, in which the worker takes no step."""
+        settings = self.local_steps, self.overlap_steps, self.is_explicit
+        if not self.is_automatic:
+            self.drain()
+        try:
+            yield
+        finally:
+            self.local_steps, self.overlap_steps, self.is_explicit = settings
 
     def on_step(self) -> None:
         self.steps_since_merge += 1

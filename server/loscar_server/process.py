@@ -221,14 +221,15 @@ class ServerProcess:
             self._timer_task.result()
 
     async def collect_last_steps(self) -> None:
-        """Wait for the scripts that are ending too, as when a service manager signals all of a machine's processes."""
+        """Let all scripts stop at the same step, and wait until they have sent their training up to it."""
         machine = self.service.machine
         if self._saver is None or not machine.config.split_work:
             return
         started_s = time.monotonic()
+        machine.split_run.scheduler.request_pause()
         await self._saver.save()  # The manager may kill this process before the wait is over.
         while machine.members.by_peer and machine.phase is ServerPhase.RUNNING:
-            limit_s = MAX_LAST_STEPS_WAIT_S if machine.has_interrupted_worker else INTERRUPT_REPORT_S
+            limit_s = MAX_LAST_STEPS_WAIT_S if machine.awaits_last_steps else INTERRUPT_REPORT_S
             if time.monotonic() > started_s + limit_s:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)

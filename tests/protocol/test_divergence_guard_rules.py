@@ -241,6 +241,18 @@ def test_newcomer_with_an_infinite_loss_does_not_disable_the_check_of_the_others
     assert not converged_site_is_kept(newcomer_loss=math.inf)
 
 
+def test_worker_whose_weights_are_nan_is_no_standard_for_the_healthy_one() -> None:
+    """Worker b sends only empty updates, and the loss of worker a then rises by chance."""
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    for number in range(1, 16):
+        chunk = Contribution(1, number, 0, b"", 0, total_steps=16 * number, update_steps=16, loss=1.0)
+        is_broken = number > 4
+        checker.on_contribution("a", b"a", replace(chunk, loss=1.5 if number > 12 else 1.0))
+        checker.on_contribution("b", b"b", replace(chunk, loss=math.nan if is_broken else 1.0))
+        checker.check_updates({"a": 1.0, "b": 0.0 if is_broken else 1.0}, 2, 1.0, is_last=False)
+        assert checker.verdict("a") is guard.Verdict.ACCEPT
+
+
 def test_loss_of_a_single_batch_is_no_standard_for_a_quarantine() -> None:
     checker = DivergenceGuard(3.0, is_idle=lambda _: False)
     for number, (size, loss) in enumerate([(1.0, 4.0), (9.0, 5.8)], start=1):

@@ -88,6 +88,7 @@ class _Worker:
         excused_loss, excused_until: A loss that is no evidence of harm, and the step count at which that ends.
         checked_steps: Step count at the last update that was checked.
         checked_sweeps: How often the updates that were checked have covered the model.
+        is_broken: Whether its loss is not finite and its last update was empty, as if its weights are NaN.
         verdict_steps: Step count at which `verdict` began.
         verdict_sweeps: How often its updates have covered the model since then.
         quarantine_steps: Step count at which its quarantine began, or None. A new trial does not end the quarantine.
@@ -108,6 +109,7 @@ class _Worker:
     excused_until: int = 0
     checked_steps: int = 0
     checked_sweeps: float = 0.0
+    is_broken: bool = False
     verdict: Verdict = Verdict.ACCEPT
     verdict_steps: int = 0
     verdict_sweeps: float = 0.0
@@ -140,6 +142,7 @@ class _Worker:
         if self.verdict is Verdict.ACCEPT:
             # Only some tensors have the largest updates, so the decay also waits for whole sweeps.
             self.size *= 0.5 ** min(max(0, self.steps - self.checked_steps) / TRIAL_STEPS, fraction / 2)
+        self.is_broken = not rms and not math.isfinite(self.latest.loss or 0.0)
         self.checked_steps = self.steps
         self.checked_sweeps += fraction * bool(rms)
         self.verdict_sweeps += fraction * bool(rms)
@@ -251,15 +254,20 @@ class DivergenceGuard:
         for name, worker in senders.items():
             worker.record_size(rms_by_worker[name], fraction)
 
+        # A broken worker's empty updates are no standard, and it has no training that the guard could protect.
+        working = [worker for worker in self._workers.values() if not worker.is_broken]
+        num_working = num_workers - (len(self._workers) - len(working))
+
         # Compare each worker with the median trusted worker, or with its own past if that worker has only just begun.
-        trusted = (worker for worker in self._workers.values() if worker.size and worker.quarantine_steps is None)
+        trusted = (worker for worker in working if worker.size and worker.quarantine_steps is None)
         by_size = sorted(trusted, key=lambda worker: worker.size)
         middle = by_size[(len(by_size) - 1) // 2 :][:2]
         for name, worker in senders.items():
             peer = next((other for other in middle if other is not worker), worker)
             if peer.steps < min(NEWCOMER_STEPS, worker.steps / 2) and worker.peak_size:
                 peer = worker
-            self._renew_verdict(name, peer, is_alone=num_workers == 1, is_last=is_last or worker.latest.is_leaving)
+            is_alone = num_working + worker.is_broken == 1
+            self._renew_verdict(name, peer, is_alone=is_alone, is_last=is_last or worker.latest.is_leaving)
         self._release_if_all_are_quarantined()
 
     def _renew_verdict(self, name: str, peer: _Worker, *, is_alone: bool, is_last: bool) -> None:

@@ -42,6 +42,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         lost_ticks = max(0, member.hello.steps - server.replica.steps) * TICKS_PER_STEP
         report = replace(report, watermark=replace(report.watermark, tick=max(0, report.watermark.tick - lost_ticks)))
     num_trained = known.num_trained if known else report.num_omitted
+    was_failing = known is not None and known.report.is_failing
     is_main = member.name == server.config.main_worker
     scheduler.end.expected_steps = server.total_steps or 0
     worker = scheduler.record(
@@ -57,6 +58,8 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     # Decide whether the worker still helps the run.
     if server.is_quarantined(member):
         scheduler.ledger.drop(worker.num_trained - num_trained)
+    if report.is_failing and not was_failing and len(server.members) > 1:
+        _explain_failure(server, member, worker)
     if not is_main:
         # A worker that has missed a round or is catching up would train an outdated model.
         straggler = member.straggler_aggregator
@@ -119,6 +122,18 @@ def _compare_waiting_loops(server: ServerState) -> None:
                 _compare_with_run(server, member, worker)
             except ConfigError as error:
                 server.reject_peer(member.peer, error)
+
+
+def _explain_failure(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
+    server.warn_while(
+        lambda: server.takes_part(member) and worker.report.is_failing,
+        f"worker {worker.name} gets no work that another can take, because its losses are not finite or its script "
+        "leaves out every batch. Check the data and the hardware of that machine",
+        member,
+        server.members.names.by_name.get(server.config.main_worker)
+        if worker is not server.split_run.scheduler.main
+        else None,
+    )
 
 
 def _explain_surplus(server: ServerState, member: Member, worker: ScheduledWorker, reason: str) -> None:

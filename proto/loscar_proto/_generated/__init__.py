@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "185f40a4bae604b027b0254ed8228851266b814358a231e55ccfd1faa8cf56da"
+SHA256 = "5b17f363d3b7977ea5a57f2fe2bd769ecb84f2f863c815e5da6c333bb3617792"

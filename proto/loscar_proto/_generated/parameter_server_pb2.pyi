@@ -510,7 +510,7 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes", "num_ranks", "samples_per_step")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes", "num_ranks", "samples_per_step", "is_failing", "is_leaving")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -536,6 +536,8 @@ class MicroBatchReport(_message.Message):
     PROBES_FIELD_NUMBER: _ClassVar[int]
     NUM_RANKS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_PER_STEP_FIELD_NUMBER: _ClassVar[int]
+    IS_FAILING_FIELD_NUMBER: _ClassVar[int]
+    IS_LEAVING_FIELD_NUMBER: _ClassVar[int]
     per_step: int
     total_steps: int
     takes_whole_steps: bool
@@ -561,7 +563,9 @@ class MicroBatchReport(_message.Message):
     probes: _containers.RepeatedCompositeFieldContainer[DatasetProbe]
     num_ranks: int
     samples_per_step: int
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ..., num_ranks: _Optional[int] = ..., samples_per_step: _Optional[int] = ...) -> None: ...
+    is_failing: bool
+    is_leaving: bool
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ..., num_ranks: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., is_failing: bool = ..., is_leaving: bool = ...) -> None: ...
 
 class MicroBatchReceipt(_message.Message):
     __slots__ = ("num_trained", "checkpoint_step", "different_tensors")
@@ -574,7 +578,7 @@ class MicroBatchReceipt(_message.Message):
     def __init__(self, num_trained: _Optional[int] = ..., checkpoint_step: _Optional[int] = ..., different_tensors: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff", "rate_decisions")
+    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff", "rate_decisions", "is_last")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -587,6 +591,7 @@ class MicroBatchAssignment(_message.Message):
     TRAINED_END_FIELD_NUMBER: _ClassVar[int]
     RATE_BACKOFF_FIELD_NUMBER: _ClassVar[int]
     RATE_DECISIONS_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     watermark: Watermark
@@ -599,7 +604,8 @@ class MicroBatchAssignment(_message.Message):
     trained_end: int
     rate_backoff: float
     rate_decisions: RateDecisions
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ..., rate_decisions: _Optional[_Union[RateDecisions, _Mapping]] = ...) -> None: ...
+    is_last: bool
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ..., rate_decisions: _Optional[_Union[RateDecisions, _Mapping]] = ..., is_last: bool = ...) -> None: ...
 
 class RateChange(_message.Message):
     __slots__ = ("step", "optimizer", "rates")

@@ -66,6 +66,10 @@ class ScheduledFleet:
         if loop.cursor.claim_early_report():
             self._send_report(index, len(loop.report_times))
 
+    def send_last_report(self, index: int) -> None:
+        """Send the report with which a worker leaves."""
+        self.transmit(partial(self._on_report, index, self._loops[index].report()))
+
     def _send_report(self, index: int, number: int) -> None:
         loop, now = self._loops[index], self.events.now
         is_superseded = number != len(loop.report_times)  # By an early report.

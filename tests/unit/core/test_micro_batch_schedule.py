@@ -55,6 +55,8 @@ class SimulatedWorker(SimulatedLoop):
         lengths: dict[int, int] | None = None,
         evaluation_s: float = 0.0,
         skip_s: float = SKIP_S,
+        leaves_s: float = math.inf,
+        breaks_s: float = math.inf,
     ) -> None:
         super().__init__()
         self.compute_s = compute_s
@@ -62,6 +64,9 @@ class SimulatedWorker(SimulatedLoop):
         self.skip_s = skip_s
         self.joins_s = joins_s
         self.fails_s = fails_s
+        self.leaves_s = leaves_s
+        self.breaks_s = breaks_s
+        self.is_broken = False
         self.trained: list[tuple[int, int]] = []
         self.wait_times: list[float] = []
         self.step_times = [0.0]
@@ -80,14 +85,17 @@ class SimulatedWorker(SimulatedLoop):
             num_timed=self.num_timed,
             skip_s=self.skip_s,
             has_ended=self.finished_s is not None,
+            is_failing=self.is_broken,
         )
 
     def advance(self, now: float) -> float:
         """Begin the next micro-batch, and return how long it takes."""
         self.num_timed = len(self.trained) + len(self._begun)
+        self.is_broken = now >= self.breaks_s
+        self.cursor.is_leaving = now >= self.leaves_s
         if self._index == self._lengths.get(self._step, self.per_step):
             self.cursor.on_update(applies=True)
-            self.trained += self._begun
+            self.trained += [] if self.is_broken else self._begun
             self._begun = []
             self._step, self._index = self._step + 1, 0
             self.cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
@@ -119,6 +127,11 @@ def simulate(
 
     def advance(index: int) -> None:
         worker = workers[index]
+        cursor = worker.cursor
+        has_reached_pause = index > 0 or cursor.position >= cursor.assignment.frontier
+        if cursor.is_leaving and cursor.has_trained_all and has_reached_pause:
+            fleet.send_last_report(index)
+            worker.fails_s = events.now
         if events.now >= worker.fails_s:
             fleet.transmit(lambda: fleet.scheduler.on_leave(str(index).encode(), events.now, may_return=False))
             return
@@ -200,6 +213,34 @@ def test_work_of_a_failed_worker_is_reassigned_where_it_was_not_passed_and_the_r
     # What the victim has trained since its last report, including the step that was under way, is lost with it.
     assert num_untrained <= counts.never_trained <= num_untrained + HEARTBEAT_S / victim.compute_s + victim.per_step
     assert num_untrained < 40, "it held 40 to 60"
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("leaving", [{0}, {1}, {1, 2}, {0, 2}], ids=str)
+def test_leaving_workers_train_their_micro_batches_and_the_others_the_rest(leaving: set[int], seed: int) -> None:
+    workers = [SimulatedWorker(0.1 * (1 + i), leaves_s=30.0 if i in leaving else math.inf) for i in range(3)]
+    assert simulate(*workers, seed=seed).counts == MicroBatchCounts(3 * STEPS, 0, 0)
+    assert count_trained(*workers) == Counter((step, index) for step in range(STEPS) for index in range(3))
+    assert all(workers[index].fails_s < 38.0 for index in leaving)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_workers_that_all_leave_have_trained_all_steps_up_to_the_main_workers_last(seed: int) -> None:
+    workers = [SimulatedWorker(0.1 * (1 + index), leaves_s=30.0 + index) for index in range(3)]
+    simulate(*workers, seed=seed)
+    num_steps = len(workers[0].step_times) - 1
+    assert count_trained(*workers) == Counter((step, index) for step in range(num_steps) for index in range(3))
+
+
+@pytest.mark.parametrize("broken", [0, 1], ids=["main", "other"])
+def test_healthy_worker_takes_over_from_a_failing_one(broken: int) -> None:
+    workers = [SimulatedWorker(breaks_s=3.0 if index == broken else math.inf) for index in range(2)]
+    assert simulate(*workers, rtt_s=0.02).counts.is_estimate
+    assert len(count_trained(*workers)) >= 3 * STEPS - 6
+
+
+def test_workers_that_are_all_failing_keep_their_work() -> None:
+    assert simulate(SimulatedWorker(breaks_s=3.0), SimulatedWorker(breaks_s=3.0)).counts.trained == 3 * STEPS
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -210,8 +210,7 @@ class AttachContext:
 
         with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
             self.global_model_scope.close()
-            storages = worker.flat_model.storages
-            if not all(worker.group.gather(all(values.sum(dtype=torch.float32).isfinite() for values in storages))):
+            if not all(worker.group.gather(worker.flat_model.has_finite_weights())):
                 return
 
             if (splitter := self.splitter) is not None:

@@ -89,13 +89,18 @@ class NonFiniteGracePeriod:
         self._first_step = 0
         self._num_finite = num_parameters  # Values that were sent since the last NaN.
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a part of the model has not been seen to be finite since the last NaN."""
+        return self._num_finite < self._num_parameters
+
     def on_finite_values(self, count: int, loss: float | None) -> None:
         """Record that `count` finite values were sent. A finite recent `loss` vouches for the whole model."""
         self._num_finite += self._num_parameters if loss is not None and math.isfinite(loss) else count
 
     def may_wait(self, name: str, total_steps: int, error: NonFiniteError) -> bool:
         """Record that the model contains NaN after `total_steps` steps, and return whether it may still recover."""
-        if self._num_finite >= self._num_parameters:  # Otherwise only some of the tensors may have been finite.
+        if not self.is_running:  # Otherwise only some of the tensors may have been finite.
             self._first_step = total_steps
             log.warning(
                 "%s: %s. The worker fails unless its training loop restores finite weights within %d steps",
@@ -166,6 +171,11 @@ class Communicator:
     def method(self) -> Method:
         """The run's training method, or the default method while the run's configuration is unknown."""
         return load_run_method(self.status.config)
+
+    @property
+    def has_withheld_values(self) -> bool:
+        """Whether a recent round got none of this worker's values, because they were not finite."""
+        return self._non_finite.is_running
 
     @property
     def prefetch_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
@@ -341,7 +351,8 @@ class Communicator:
                 messages = self._make_contribution(captured)
             except NonFiniteError as error:
                 trains_on = captured.announcement.plan.kind.is_regular and not self._stats.draining
-                if not (trains_on and self._non_finite.may_wait(self.status.name, captured.total_steps, error)):
+                steps = self._stats.work.position or captured.total_steps  # With split work, it gets no more steps.
+                if not (trains_on and self._non_finite.may_wait(self.status.name, steps, error)):
                     raise
                 messages = self._make_contribution(replace(captured, values=None, buffers=None))
             else:

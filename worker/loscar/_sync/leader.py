@@ -21,6 +21,7 @@ from loscar._sync.model_lender import ModelLender
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.splitting.batch_fingerprint import DatasetReader, MicroBatch
+from loscar._sync.splitting.loop_health import LoopHealth
 from loscar._sync.splitting.split_optimizers import SavePlan
 from loscar._sync.splitting.step_scaling import UpdatePlan
 from loscar._sync.splitting.work_splitting import LoopSettings, PassPlan, WorkSplitter
@@ -269,7 +270,8 @@ class Leader:
 
     def start_splitting(self, first_step: int, find_datasets: Callable[[], list[DatasetReader]]) -> int | None:
         """Begin to follow a loop that starts at `first_step`, and return the server's `--steps`."""
-        self._splitter = WorkSplitter(self.servers, LoopSettings(first_step), self._num_ranks, find_datasets)
+        health = LoopHealth(self.servers, self.reporter.backward_losses.peek_losses)
+        self._splitter = WorkSplitter(self.servers, LoopSettings(first_step), self._num_ranks, find_datasets, health)
         return self.servers.primary.communicator.status.config.steps
 
     def try_advance_run(self) -> bool:
@@ -320,7 +322,7 @@ class Leader:
 
     @property
     def has_merges(self) -> bool:
-        return any(sync.has_work for sync in self.servers.model_syncs)
+        return self._is_paused() or any(sync.has_work for sync in self.servers.model_syncs)
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
         for connection, address in zip(self.servers.connections, addresses, strict=True):
@@ -370,6 +372,9 @@ class Leader:
     def _is_open(self) -> bool:
         return not self.servers.has_left and os.getpid() == self._pid
 
+    def _is_paused(self) -> bool:
+        return self._splitter is not None and self._splitter.handover.is_paused
+
     def _require_open(self, method: str) -> None:
         if not self._is_open:
             raise SessionFailedError(f"{method}() after the session was closed, or in a forked process")
@@ -377,6 +382,8 @@ class Leader:
     def _synchronize_after_step(self) -> None:
         """Synchronize, and check that training changes no tensor that would then differ between the workers."""
         self.synchronizer.synchronize()
+        if self._is_paused():
+            self.synchronizer.pause(self._is_paused)
         self._model.frozen_check.on_step(is_last=self.finished)
         # The main worker of a split run can train on alone, and then has the right model.
         status = self.servers.primary.communicator.status

@@ -44,6 +44,7 @@ class LoopReporter:
 
     Attributes:
         samples: Counts the samples in a step.
+        backward_losses: Has the losses of the current step.
     """
 
     def __init__(self, servers: ServerGroup, flat_model: FlatModel, world_size: int) -> None:
@@ -52,13 +53,13 @@ class LoopReporter:
         self.samples = SampleCounter(flat_model.parameters)
         self._world_size = world_size
         self._pid = os.getpid()
-        self._backward_losses = BackwardLossObserver()
+        self.backward_losses = BackwardLossObserver()
         self._reported_loss_step = -math.inf
         self._warned_about_samples = False
 
     def watch(self, patches: Patches) -> None:
         """Observe the backward passes, validations and model inputs until `patches` is closed."""
-        self._backward_losses.watch(patches)
+        self.backward_losses.watch(patches)
         watch_validation(patches, self.report_validation_loss)
         patches.callback(self.samples.stop_observing)
         if not (self._servers.finished or self._servers.status.splits_work):
@@ -78,12 +79,12 @@ class LoopReporter:
 
     def collect_losses(self, step_counter: StepCounter) -> None:
         """Record the losses of a step's backward passes, unless the loop reports its loss itself."""
-        losses, stats = self._backward_losses.pop_losses(), self._servers.stats
+        losses, stats = self.backward_losses.pop_losses(), self._servers.stats
         is_needed = stats.steps > self._reported_loss_step + 1  # Some loops report only rarely.
         is_complete = stats.steps > 0 or not step_counter.began_within_step
         is_trained = not (step_counter.is_step_skipped or self._servers.finished)
         if losses and is_needed and is_complete and is_trained:
-            stats.losses.add(self._backward_losses.combine(losses, stats.pass_weights))
+            stats.losses.add(self.backward_losses.combine(losses, stats.pass_weights))
 
     def report_validation_loss(self, loss: float) -> None:
         servers = self._servers

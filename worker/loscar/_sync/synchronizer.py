@@ -20,6 +20,8 @@ from loscar_core.protocol.config import FinalRound
 from loscar_core.worker.sync_schedule import TrainingAction
 
 WAIT_POLL_INTERVAL_S = 1.0
+PAUSE_POLL_INTERVAL_S = 0.025
+"""Neither a new assignment nor a request for copies of the model wakes a paused loop, so it checks this often."""
 
 _latest_synchronizer_id = ContextVar("latest_synchronizer_id", default=0)
 """Identifies the session in which the calling thread has taken its latest step."""
@@ -69,6 +71,16 @@ class Synchronizer:
             else:
                 self._wait(versions, servers.pace_delay_s())
         servers.begin_paced_step()
+
+    def pause(self, is_paused: Callable[[], bool]) -> None:
+        """Take part in rounds without training while `is_paused`, so that they collect all of the local progress."""
+        with contextlib.ExitStack() as stack:
+            for sync in self._servers.model_syncs:
+                stack.enter_context(sync.schedule.pausing())
+            while is_paused() and not self._should_stop_waiting:
+                _, versions = self._advance()
+                self._wait(versions, PAUSE_POLL_INTERVAL_S)
+        self.synchronize()
 
     def wait_for_round(self, round_number: int, timeout_s: float) -> None:
         """Take part in rounds until the one with this number is committed, or the server is out of reach."""

@@ -52,6 +52,12 @@ class LossMeter:
         self._recent: deque[float] = deque(maxlen=LOSS_WINDOW_STEPS)
         self._lock = threading.Lock()
 
+    @property
+    def latest(self) -> float:
+        """The last loss that has arrived on the host, or 0 before the first."""
+        with self._lock:
+            return self._recent[-1] if self._recent else 0.0
+
     def add(self, loss: Tensor | float) -> None:
         """Queue the loss of one step, and start its copy to the host."""
         self.steps_without_loss = 0

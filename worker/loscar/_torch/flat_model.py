@@ -517,6 +517,10 @@ class FlatModel:
 
     # --- complete states ------------------------------------------------------------------------------------
 
+    def has_finite_weights(self) -> bool:
+        """Return whether this process's parameters contain neither NaN nor infinity. This waits for a GPU."""
+        return all(values.sum(dtype=torch.float32).isfinite() for values in self.storages)
+
     def synchronize_devices(self) -> None:
         """Wait until the model's devices have finished all queued work, including copies."""
         for storage in {storage.device: storage for storage in self.storages}.values():

@@ -51,6 +51,10 @@ class BackwardLossObserver:
             patches.wrap(RUN_BACKWARD, self._on_backward)
             patches.wrap(SCALER_SCALE, self._on_scale)
 
+    def peek_losses(self) -> Sequence[Tensor]:
+        """Return the losses that `pop_losses` would, and keep them."""
+        return self._losses
+
     def pop_losses(self) -> list[Tensor]:
         """Return the losses of the backward passes since the last call."""
         self._thread_id = threading.get_ident()  # A loop may run in another thread than the call of `join`.

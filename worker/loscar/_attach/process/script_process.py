@@ -28,6 +28,7 @@ import torch
 
 from loscar._attach.attach import AttachContext, attached_blocks, log_join
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
+from loscar._attach.process.departure import Departure
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._hooks.frames import is_called_from
@@ -98,6 +99,7 @@ class ScriptProcess:
         self._stop_signal: int | None = None
         self._first_signal_s = math.inf
         self._shutdown = _Shutdown.NONE
+        self._departure = Departure()
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._rank_timer = threading.Timer(MAX_RANK_WAIT_S, _thread.interrupt_main)
         self._rank_timer.daemon = True
@@ -193,8 +195,6 @@ class ScriptProcess:
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running.
             self._block.exit_marker = self._report_dir / FIRST_EXITED_FILE
-        if session._worker.group.stops_together:
-            self._step_patches.close()
         self._report_join(session)
         return session
 
@@ -250,6 +250,7 @@ class ScriptProcess:
     def _at_exit(self) -> None:
         if os.getpid() != self._pid:
             return
+        self._departure.cancel()
         session, error = self._outer_block.session, self._exit_watcher.find_failure()
         if session is not None and not (session.finished or session.closed):
             # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
@@ -299,6 +300,8 @@ class ScriptProcess:
             with suppress(OSError):
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
+        if self._departure.postpones(self._block, number):
+            return False
         self._block.is_interrupted = True
 
         self._first_signal_s = min(self._first_signal_s, time.monotonic())
@@ -311,6 +314,7 @@ class ScriptProcess:
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
 
+        self._departure.on_signal_acted()
         if number == signal.SIGINT:
             previous, self._shutdown = self._shutdown, _Shutdown.INTERRUPTED
             if self._script_owns_session and previous is _Shutdown.NONE:  # A second Ctrl+C ends the wait.
@@ -342,7 +346,8 @@ class ScriptProcess:
             self._stop_ranks_together(self._block.worker.group)
 
     def after_step(self, _: object) -> None:
-        pass
+        if not self._block.stage.is_updating:
+            self._departure.after_step()
 
     def _stop_ranks_together(self, ranks: Group) -> None:
         """Act on the first rank's signal before an optimizer step, which all ranks reach in the same state."""

@@ -17,6 +17,8 @@ from typing import NamedTuple
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.splitting.assignment_waiter import AssignmentWaiter
 from loscar._sync.splitting.batch_fingerprint import DataComparison, DatasetReader, MicroBatch
+from loscar._sync.splitting.handover import Handover
+from loscar._sync.splitting.loop_health import LoopHealth
 from loscar._sync.splitting.pass_timing import PassTimer
 from loscar._sync.splitting.split_optimizers import SavePlan, SplitOptimizers
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
@@ -120,14 +122,17 @@ class WorkSplitter:
         settings: LoopSettings,
         num_ranks: int,
         find_datasets: Callable[[], list[DatasetReader]],
+        health: LoopHealth,
     ) -> None:
         run = servers.primary.communicator.status
         self.optimizers = SplitOptimizers(servers)
         self.timer = PassTimer(servers.flat_model, servers.stats)
+        self.handover = Handover(servers, lambda: self._phase is _Phase.TRAINING)
         self._settings = settings
         self._servers = servers
         self._num_ranks = num_ranks
         self._find_datasets = find_datasets
+        self._health = health
         self._connection = servers.primary_connection
         self._sync = servers.primary
 
@@ -258,11 +263,13 @@ class WorkSplitter:
 
     def plan_pass(self, batch: MicroBatch, *, is_save_due: bool) -> PassPlan:
         self.timer.stop()
+        self.handover.on_pass()
         save = None
         if not batch.index:
             if 0 < self._cursor.assignment.loop_end <= self.num_begun_steps * TICKS_PER_STEP:
                 return PassPlan(ends_loop=True)
             self._record_pause()
+            self._check_health(batch.step)
             save = self.optimizers.plan_save(batch.step, is_due=is_save_due)
 
         # Let the server compare this batch with those of the other workers.
@@ -324,6 +331,12 @@ class WorkSplitter:
                 self._pauses.record(self._cursor.position)
             self._connection.request_heartbeat()  # The server assigns nothing to a loop that has stalled.
 
+    def _check_health(self, step: int) -> None:
+        was_failing = self._health.is_failing
+        self._health.begin_step(step)
+        if self._health.is_failing != was_failing:
+            self._connection.request_heartbeat()  # The other loops are about to pass this one's micro-batches.
+
     def may_compute(self, step: int) -> bool:
         with self._mailbox.condition:
             return not self._cursor.skips_until((step + 1) * TICKS_PER_STEP)
@@ -341,6 +354,7 @@ class WorkSplitter:
     def abandon_pass(self) -> None:
         """Record that the script has left out the micro-batch that this worker has computed last."""
         self.ignore_pass_duration()
+        self._health.on_abandoned_pass(self.num_begun_steps)
         with self._mailbox.condition:
             self._cursor.abandon()
 
@@ -364,6 +378,7 @@ class WorkSplitter:
             num_prefetched=self._num_prefetched,
             has_ended=self._sync.stats.draining and not self._is_interrupted,
             is_interrupted=self._is_interrupted,
+            is_failing=self._health.is_failing,
             next_pause=self._next_pause,
             steps=self._comparison.pop_ended_steps(is_sample=not self._is_main and self._phase is _Phase.TRAINING),
         )
@@ -386,6 +401,7 @@ class WorkSplitter:
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
                 self._sync.stats.script_steps[self._sync.stats.steps :] = [self.num_begun_steps]
                 self._phase = _Phase.TRAINING
+                self._health.on_update()
             self._mailbox.start_reporting(self._make_report)
             # The first report thereby travels while the loop computes the pass in which its model's call is found.
             self._waiter.report_early_if_due()
