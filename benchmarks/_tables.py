@@ -132,12 +132,6 @@ SUMMARIES: dict[str, Callable[[], Table]] = {
     "chaos:summary": lambda: select(
         "chaos", (*CHAOS_COLUMNS, "lost otherwise", "counted twice", "accuracy", "without faults")
     ),
-    "schedules:summary": lambda: select(
-        "schedules",
-        ("run", "faults", "rounds committed", "violations"),
-        {"run": "schedules"},
-        where=lambda row: row["schedules with"] == "all",
-    ),
     "paper:summary": paper_figures,
     "claim_overlap:summary": lambda: select("claim_overlap", ("task", "overlapped, s", "blocking, s", "ratio")),
     "claim_disagreement:summary": largest_deviations,
