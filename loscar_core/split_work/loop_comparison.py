@@ -21,6 +21,8 @@ from loscar_core.split_work.micro_batches import (
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.script_comparison import (
     DATA_KEY,
+    NO_STATE,
+    STATE_SETTING_PREFIX,
     UNSEEN_BATCHES_SETTING,
     SettingDifference,
     iter_differences,
@@ -54,9 +56,30 @@ def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the
 
 def require_same_settings(worker: ScheduledWorker, reference: ScheduledWorker) -> None:
     """Raise ConfigError if a joining script certainly trains in another way."""
+    _require_same_start(worker, reference)
     differences = sorted(iter_differences(worker.settings, reference.settings), key=lambda d: not d.must_match)
     if differences and differences[0].must_match:
         raise _refusal(reference, _list_differences(differences), "Use the same command and settings")
+
+
+def _require_same_start(worker: ScheduledWorker, reference: ScheduledWorker) -> None:
+    """Raise ConfigError if two scripts have started at the same step, but not from the same checkpoint."""
+    # A run whose checkpoint describes no start has begun with a new optimizer.
+    starts = _list_loaded_states(reference) or {f"{STATE_SETTING_PREFIX}0": NO_STATE}
+    for name, ours in _list_loaded_states(worker).items():
+        theirs = starts.get(name, ours)
+        if ours == theirs:
+            continue
+        if theirs == NO_STATE:
+            difference = "this script has loaded an optimizer's state from elsewhere, but the run has begun without one"
+            raise _refusal(reference, difference, "Start without a checkpoint")
+        loaded = "no optimizer's state" if ours == NO_STATE else "another state of the optimizer"
+        difference = f"the run has begun from a checkpoint, but this script has loaded {loaded}"
+        raise _refusal(reference, difference, "Load a copy of the same checkpoint")
+
+
+def _list_loaded_states(worker: ScheduledWorker) -> dict[str, str]:
+    return {name: setting.value for name, setting in worker.settings.items() if name.startswith(STATE_SETTING_PREFIX)}
 
 
 def compare_scripts(worker: ScheduledWorker, other: ScheduledWorker) -> str | None:

@@ -13,6 +13,12 @@ NO_AUGMENTATION = "none"
 UNSEEN_BATCHES_SETTING = "unseen batches"
 """A script has this setting if it calls `should_compute` without a batch."""
 
+STATE_SETTING_PREFIX = "the optimizer's state at step "
+"""Followed by the step at which a script has started, this names a checksum of the state that it has loaded."""
+
+NO_STATE, OWN_STATE = "new", "from this run"
+"""Values of that setting in place of a checksum."""
+
 ALLOWED_PREFIX = "allowed "
 """A setting with this prefix names a key for which the user has allowed a difference."""
 

@@ -22,6 +22,7 @@ from loscar_core.split_work.micro_batches import (
     behind_run_error,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
+from loscar_core.split_work.script_comparison import STATE_SETTING_PREFIX
 
 
 class SplitRun:
@@ -92,7 +93,9 @@ class SplitRun:
         """Make the loop of a restarted main worker the reference, once it has passed the comparison and trained."""
         # A script that has resumed from its own checkpoint cannot tell its initial settings.
         initial = {name: setting for name, setting in old.settings.items() if setting.must_match}
-        main.settings = initial | main.settings
+        # Only the run's first state binds later scripts, because a trainer may write a later checkpoint again.
+        current = {name: s for name, s in main.settings.items() if not name.startswith(STATE_SETTING_PREFIX)}
+        main.settings = initial | current
         main.probes = old.probes or main.probes
         main.is_excluded = False
         self.scheduler.reference = main

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import torch
 from torch.optim import Optimizer
 
+from loscar._attach.loops.own_checkpoint import digest_optimizer_state
 from loscar._attach.model_discovery import find_model, has_stepped, is_in_open_session, trainable_parameters
 from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
 from loscar._attach.unfreezing import find_followed
@@ -31,6 +32,7 @@ class FoundTraining:
         optimizers: `optimizer`, followed by the script's other optimizers.
         frozen: The parameters of all live modules that are frozen, by ID.
         has_own_checkpoint: Whether the script has loaded a checkpoint before joining.
+        state_checksum: A checksum of the state that `optimizer` has loaded, or an empty string if it is new.
 
     Raises:
         ConfigError: If the model has joined a run already.
@@ -49,7 +51,8 @@ class FoundTraining:
         # A loop may load only its weights. Their checksum then tells at which step it has saved them.
         if is_plain_loop and (position := find_saved_position(optimizer)):
             optimizer.param_groups[0].setdefault(POSITION_KEY, position)
-        self.has_own_checkpoint = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
+        self.state_checksum = digest_optimizer_state(optimizer) if has_stepped(optimizer) else ""
+        self.has_own_checkpoint = bool(self.state_checksum) or POSITION_KEY in optimizer.param_groups[0]
         self._checkpoint: list[tuple[torch.Tensor, torch.Tensor]] = []  # Each tensor, and a copy of its values.
         self._optimizer_copies: list[tuple[torch.Tensor, torch.Tensor]] = []  # Each copy, and its parameter.
 

@@ -23,6 +23,7 @@ class FirstStep:
         num_questions: Number of calls of `should_compute`.
         has_unseen_batches: Whether those had no batch, neither as an argument nor from a `DataLoader`.
         is_in_backward: Whether the optimizer steps inside the backward pass.
+        state_checksum: A checksum of the state that the optimizer has loaded, or an empty string if it was new.
     """
 
     setup_stacks: list[list[Line]] = field(default_factory=lambda: [current_stack()])
@@ -34,3 +35,4 @@ class FirstStep:
     num_questions: int = 0
     has_unseen_batches: bool = False
     is_in_backward: bool = False
+    state_checksum: str = ""

@@ -31,6 +31,8 @@ from loscar_core.split_work.script_comparison import (
 
 MAX_VALUE_LENGTH, MAX_FILE_NAME_LENGTH = 100, 75
 
+CHECKPOINT_SUFFIXES = ".pt", ".pth", ".tar", ".ckpt", ".safetensors"
+
 URL_SECRETS = re.compile(r"://(?:[^/@\s]+@)?([^?\s]*)\S*")
 """Matches the rest of a URL. Its group omits the user information and the query, which may hold a password."""
 
@@ -45,11 +47,14 @@ def describe_script(
     allowed_keys: Iterable[str],
     *,
     has_begun: bool,
+    is_resumed: bool = False,
 ) -> tuple[ScriptSetting, ...]:
     """Return the script's files, optimizer settings and arguments, and the settings in `extra`, which must match.
 
     Args:
         allowed_keys: The files and arguments that the user allows to differ between the machines.
+        is_resumed: Whether the script starts at a later step. Its checkpoint may then be a later version of the file
+            that another machine has read.
     """
     script = Path(sys.argv[0] if sys.argv else "")
     training = {"the optimizer": type(optimizer).__name__, **extra}
@@ -64,7 +69,8 @@ def describe_script(
     settings += [
         _make_setting(name, value, is_argument=True) for name, value in _iter_arguments(redact_command(sys.argv[1:]))
     ]
-    settings += [_make_setting(name, value) for name, value in islice(_iter_input_files(script), MAX_REPORTED_SETTINGS)]
+    files = _iter_input_files(script, omitted_suffixes=CHECKPOINT_SUFFIXES if is_resumed else ())
+    settings += [_make_setting(name, value) for name, value in islice(files, MAX_REPORTED_SETTINGS)]
     return tuple(settings[:MAX_REPORTED_SETTINGS])
 
 
@@ -72,7 +78,7 @@ def _make_setting(name: str, value: object, *, must_match: bool = False, is_argu
     return ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH], must_match, is_argument)
 
 
-def _iter_input_files(script: Path) -> Iterator[tuple[str, object]]:
+def _iter_input_files(script: Path, omitted_suffixes: tuple[str, ...]) -> Iterator[tuple[str, object]]:
     """Yield a checksum of each small input that the script has used so far, beginning with its modules."""
     if (watcher := file_watcher.watcher) is None:
         return
@@ -81,7 +87,7 @@ def _iter_input_files(script: Path) -> Iterator[tuple[str, object]]:
     for name in sorted(watcher.read_names, key=lambda name: not name.endswith(".py")):
         # A hidden file, such as .env, often has one machine's secrets.
         is_private = Path(name).name.startswith(".")
-        if name in inputs and watcher.is_nearby(name) and not is_private:
+        if name in inputs and watcher.is_nearby(name) and not is_private and not name.endswith(omitted_suffixes):
             # A file outside of the project has another absolute path on each machine.
             shared_name = Path(os.path.relpath(name, script.parent)).as_posix() if os.path.isabs(name) else name
             yield f"file {shared_name}", _describe_file(record.project / name)

@@ -214,7 +214,7 @@ class Observing(Stage):
                 found.update_optimizer_copies()
                 return worker
             try:
-                sharing = Sharing(training, self._hooks, optimizer, self._describe_step(), trainer)
+                sharing = Sharing(training, self._hooks, optimizer, self._describe_step(found), trainer)
             except LoscarError as error:
                 self._refusal = error
                 raise
@@ -230,7 +230,7 @@ class Observing(Stage):
     def _find_loops(self) -> TrainingLoops:
         return TrainingLoops(self._setup_stacks, self._started_at)
 
-    def _describe_step(self) -> FirstStep:
+    def _describe_step(self, found: FoundTraining) -> FirstStep:
         depth = module_depth(call_site())
         return FirstStep(
             self._setup_stacks,
@@ -242,4 +242,5 @@ class Observing(Stage):
             self._num_questions,
             self._has_unseen_batches,
             self._hooks.is_in_backward,
+            found.state_checksum,
         )

@@ -16,7 +16,7 @@ from loscar._attach.loops.first_step import FirstStep
 from loscar._attach.loops.loop import LoopStart
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.loop_setup import LoopSetup
-from loscar._attach.loops.own_checkpoint import find_first_step
+from loscar._attach.loops.own_checkpoint import describe_loaded_state, find_first_step
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.splitting.script_settings import describe_script
@@ -85,7 +85,11 @@ class Sharing(Following):
 
         schedulers = _find_schedulers(worker)
         has_begun = start.first_step + first_step.num_omitted_steps > 0  # Only some machines may have had overflows.
-        script = describe_script(optimizer, schedulers, start.settings, model.excluded_keys, has_begun=has_begun)
+        state = describe_loaded_state(start.first_step, first_step.state_checksum, is_plain_loop=trainer is None)
+        settings = {**start.settings, **state}
+        script = describe_script(
+            optimizer, schedulers, settings, model.excluded_keys, has_begun=has_begun, is_resumed=start.first_step > 0
+        )
         self.splitter = Splitter(worker, LoopSettings(start.first_step, script), hooks.loading.find_datasets)
         setup = LoopSetup(training.block, worker, optimizer, hooks.patches, hooks.batches, first_step)
         loop = start.make_loop(setup._replace(splitter=self.splitter, schedulers=schedulers, source_loops=source_loops))
