@@ -39,7 +39,7 @@ def user_state_dir() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar"
 
 
-def _iter_account_dirs(*, create: bool) -> Iterator[Path]:
+def iter_account_dirs(*, create: bool) -> Iterator[Path]:
     """Yield the state directory, and then its replacement for a read-only home, if they belong to this account."""
     if sys.platform == "win32":  # No server runs there.
         return
@@ -55,7 +55,7 @@ def _iter_account_dirs(*, create: bool) -> Iterator[Path]:
 
 def find_writable_account_dir() -> Path:
     """Return a directory for this account's secrets. Raises ResourceError if there is none."""
-    for directory in _iter_account_dirs(create=True):
+    for directory in iter_account_dirs(create=True):
         if os.access(directory, os.W_OK):
             return directory
     raise _explain_missing_directory()
@@ -63,12 +63,12 @@ def find_writable_account_dir() -> Path:
 
 def read_owner_key() -> bytes | None:
     """Return this account's secret key, or None if no server has created one."""
-    return next(filter(None, map(_read_key, _iter_account_dirs(create=False))), None)
+    return next(filter(None, map(_read_key, iter_account_dirs(create=False))), None)
 
 
 def load_or_create_owner_key() -> bytes:
     """Return this account's secret key, and create it first if necessary. Raises ResourceError if that fails."""
-    for directory in _iter_account_dirs(create=True):
+    for directory in iter_account_dirs(create=True):
         if not (directory / KEY_FILE).exists():
             with suppress(OSError), tempfile.NamedTemporaryFile(dir=directory, buffering=0) as file:
                 file.write(secrets.token_hex(32).encode())

@@ -4,6 +4,8 @@ A checkpoint is a safetensors file with the arrays of `loscar_proto.formats.chec
 It is written under a temporary name, synced and renamed, so a crash never damages earlier checkpoints. A truncated or
 corrupt file is detected when it is read, and the previous checkpoint is used instead. Any other file that cannot be
 used is an error, because continuing without it would discard training.
+
+If the disk has no room for a server's last checkpoint, that goes to a `SpareDirectory`, where all readers look too.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.system.atomic_files import explain_write_error, open_atomic
 from loscar_core.system.files import lock_exclusively, sync_directory
 from loscar_core.system.memory import allocate_file_backed
+from loscar_core.system.spare_directory import SpareDirectory
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
 from loscar_proto.formats.model_file import encode_safetensors_header
 from loscar_proto.migration.checkpoints import migrate_checkpoint
@@ -65,8 +68,10 @@ class CheckpointStore:
         try:
             lock_exclusively(self._lock)
         except OSError:
-            self.close()
+            os.close(self._lock)
             raise ConfigError(f"checkpoints in {directory}: another server uses this directory") from None
+        self._spare = SpareDirectory(directory)
+        self._spare.reserve()
 
     @property
     def run_name(self) -> str | None:
@@ -88,6 +93,7 @@ class CheckpointStore:
 
     def close(self) -> None:
         """Release the directory for another server."""
+        self._spare.release()
         os.close(self._lock)
 
     def allocate_file_backed_array(self, size: int) -> Floats | None:
@@ -109,24 +115,40 @@ class CheckpointStore:
         Raises:
             OSError: The checkpoint cannot be written. The last intact checkpoint is preserved.
         """
-        path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
+        path = self.directory / _name_checkpoint(state)
         self._write_making_space(path, encode_server_state(state))
         sync_directory(self.directory)
         self._last_intact = path
+        self._spare.clear()
         self._prune(path)
         return path
 
+    def rescue(self, state: SavedState) -> Path | None:
+        """Write a checkpoint to the spare directory, and return its path, or None if that fails too. This blocks."""
+        arrays = encode_server_state(state)
+        header = _encode_header(arrays)
+        for target in self._spare.iter_targets():
+            path = target / _name_checkpoint(state)
+            with contextlib.suppress(OSError):
+                _write_file(path, header, arrays)
+                sync_directory(target)
+                for earlier in set(self._spare.find("*")) - {path}:
+                    earlier.unlink()
+                return path
+        return None
+
     def _write_making_space(self, path: Path, arrays: NamedArrays) -> None:
         """Write a checkpoint. While the disk is full, delete the oldest checkpoint other than the last intact one."""
-        specs = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
-        header = encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays))})
+        header = _encode_header(arrays)
         while True:
             try:
-                with open_atomic(path) as file:
-                    file.write(header)
-                    file.writelines(as_bytes(array) for array in arrays.values())
+                _write_file(path, header, arrays)
             except OSError as error:
-                deletable = [old_path for old_path in self.list_paths() if old_path != self._last_intact]
+                paths = self.list_paths()
+                own = [old_path for old_path in paths if old_path.parent == self.directory]
+                if self._last_intact in paths and self._last_intact not in own:
+                    own = own[1:]  # A reboot may delete the rescued checkpoint, so its predecessor stays too.
+                deletable = [old_path for old_path in own if old_path != self._last_intact]
                 if error.errno not in _DISK_FULL_ERRNOS or not deletable:
                     raise
                 deletable[-1].unlink()
@@ -201,8 +223,26 @@ def load_newest_checkpoint(directory: Path) -> NewestCheckpoint | None:
 
 
 def _list_checkpoints(directory: Path) -> list[Path]:
-    paths = (path for path in directory.iterdir() if _FILE_NAME_PATTERN.fullmatch(path.name))
-    return sorted(paths, key=_term_and_round, reverse=True)
+    """Return the checkpoints, newest first. A rescued one is newer than another of the same round."""
+    files = [*SpareDirectory(directory).find("*"), *directory.iterdir()]
+    return sorted(
+        (path for path in files if _FILE_NAME_PATTERN.fullmatch(path.name)), key=_term_and_round, reverse=True
+    )
+
+
+def _name_checkpoint(state: SavedState) -> str:
+    return f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
+
+
+def _encode_header(arrays: NamedArrays) -> bytes:
+    specs = [(name, values.dtype.name, values.shape) for name, values in arrays.items()]
+    return encode_safetensors_header(specs, {"crc": json.dumps(_checksums(arrays))})
+
+
+def _write_file(path: Path, header: bytes, arrays: NamedArrays) -> None:
+    with open_atomic(path) as file:
+        file.write(header)
+        file.writelines(as_bytes(array) for array in arrays.values())
 
 
 def _term_and_round(path: Path) -> tuple[int, int]:

@@ -7,7 +7,10 @@ import contextlib
 import logging
 import math
 import time
+from collections.abc import Callable
+from pathlib import Path
 
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
@@ -21,25 +24,42 @@ log = logging.getLogger("loscar.server")
 MAX_QUIET_DELAY_S = 120.0
 """The user is warned if a torn model delays a checkpoint for longer."""
 
+SPACE_RETRY_INTERVAL_S = 2.0
+
 
 class CheckpointSaver:
     """Saves the run's state periodically and when the server closes.
 
     At most one checkpoint is written at a time, and none while the model is torn. A failed write is logged and does not
-    stop the run. All methods must be called on the event loop that owns the state machine.
+    stop the run. After a pause or the end, no worker may be left to hold the state, so that goes to another disk if
+    necessary. All methods must be called on the event loop that owns the state machine.
 
     Args:
         store: Directory to write to. `close` releases it.
+        notify: Tells the user where the state is if that directory has no room for it.
 
     Attributes:
-        saved_position: Term and round of the last checkpoint that this saver wrote, or None.
+        saved_position: Term and round of the last checkpoint that this saver wrote or rescued, or None.
+        is_pausing: Whether the server is about to exit.
+        is_waiting_for_space: Whether `close` has found no disk with room for the state.
     """
 
-    def __init__(self, store: CheckpointStore, machine: ServerStateMachine, interval_s: float) -> None:
+    def __init__(
+        self,
+        store: CheckpointStore,
+        machine: ServerStateMachine,
+        interval_s: float,
+        notify: Callable[[str], None] = log.warning,
+    ) -> None:
         self._store = store
         self._machine = machine
         self._interval_s = interval_s
+        self._notify = notify
         self.saved_position: Position | None = None
+        self.is_pausing = False
+        self.is_waiting_for_space = False
+        self._is_rescued = False  # Whether the last checkpoint is on another disk.
+        self._disk_error = ""  # Why the last attempt has saved the state nowhere.
         self._saved_end_reasons = "", ""
         self._saved_at_s = -math.inf
         self._save_requested = asyncio.Event()
@@ -69,19 +89,37 @@ class CheckpointSaver:
         """Write a checkpoint, unless the state has not changed since the last one, or the model is torn."""
         while self._write_task is not None and not self._write_task.done():
             await asyncio.wait({self._write_task})  # Awaiting the task directly would forward a cancellation to it.
+        self._disk_error = ""
         replica = self._machine.replica
         if self._postpone_if_torn() or replica is None:
             return
-        if replica.position == self.saved_position and self._machine.end_reasons == self._saved_end_reasons:
+        if self._has_saved(replica.position, self._machine.end_reasons) and not self._is_rescued:
             return
         self._write_task = asyncio.create_task(self._write(), name="checkpoint")
         await asyncio.shield(self._write_task)  # The writing thread cannot be interrupted.
 
-    async def close(self) -> None:
-        """Save the current state and release the directory. Further calls do nothing."""
+    def _has_saved(self, position: Position, end_reasons: tuple[str, str]) -> bool:
+        return position == self.saved_position and end_reasons == self._saved_end_reasons
+
+    async def close(self, *, waits_for_space: bool = False) -> None:
+        """Save the current state and release the directory. Further calls do nothing.
+
+        Args:
+            waits_for_space: Whether to try again for as long as no disk has room for the state.
+        """
         if self._closed:
             return
+        self.is_pausing = True
         await self.save()
+        self.is_waiting_for_space = waits_for_space and bool(self._disk_error)
+        if self.is_waiting_for_space:
+            self._notify(
+                f"the run cannot be saved in {self._store.directory}: {self._disk_error}. Waiting until you free space "
+                f"there; Ctrl+C gives up the steps after step {self._machine.checkpoint_step:,}"
+            )
+        while self.is_waiting_for_space and self._disk_error:
+            await asyncio.sleep(SPACE_RETRY_INTERVAL_S)
+            await self.save()
         self._store.close()
         self._closed = True
 
@@ -112,11 +150,15 @@ class CheckpointSaver:
             state = await copy_state(self._machine, self._store.allocate_file_backed_array)
             if state is None or self._postpone_if_torn():
                 return  # The server has given up its initial model in the meantime, or a sweep has begun.
-            path = await asyncio.to_thread(self._store.write, state)
+            await self._write_or_rescue(state)
         except Exception as error:  # Training without checkpoints is better than stopping the run.
-            reason = error.strerror if isinstance(error, OSError) else repr(error)
+            reason = repr(error)
+            if isinstance(error, OSError):
+                reason = self._disk_error = error.strerror or str(error)
             if self._machine.phase is ServerPhase.FINISHED:
                 text = "the final model could not be saved: %s; retrying until this server exits"
+            elif self.is_pausing:
+                text = "the paused run could not be saved: %s"
             else:
                 text = "no checkpoint could be written: %s; training continues, and the last one is kept"
             last_saved_at_s = self._saved_at_s
@@ -126,4 +168,22 @@ class CheckpointSaver:
         self._machine.checkpoint_step = state.replica.steps
         self._saved_at_s = time.monotonic()
         self._saved_end_reasons = state.finish_reason, state.pending_stop_reason
-        log.debug("wrote checkpoint %s", path)
+
+    async def _write_or_rescue(self, state: SavedState) -> None:
+        """Write a checkpoint, if necessary to another disk if it may be the last. Raises OSError if it is nowhere."""
+        try:
+            path: Path | None = await asyncio.to_thread(self._store.write, state)
+        except OSError as error:
+            if self._has_saved(state.replica.position, (state.finish_reason, state.pending_stop_reason)):
+                return
+            is_last = self.is_pausing or bool(state.finish_reason)
+            if not (is_last and (path := await asyncio.to_thread(self._store.rescue, state))):
+                raise
+            self._is_rescued = True
+            self._notify(
+                f"{self._store.directory} cannot be written: {error.strerror or error}. The run is saved in {path} "
+                "instead, where the same command finds it"
+            )
+        else:
+            self._is_rescued = False
+            log.debug("wrote checkpoint %s", path)

@@ -101,13 +101,18 @@ def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | Non
 class ServerProcess:
     """A parameter server that runs on the caller's event loop: call `start`, `wait_finished` and `close`.
 
+    Args:
+        notify: Shows a message about a full disk to a user who waits for this server. If it is given, `close` waits
+            until a disk has room for the run's state.
+
     Attributes:
         address: HOST:PORT on which the server listens; empty before `start`.
         listeners: Called with every event that the state machine emits, other than `SendToPeers` and `CloseStream`.
     """
 
-    def __init__(self, options: ServerOptions) -> None:
+    def __init__(self, options: ServerOptions, notify: Callable[[str], None] | None = None) -> None:
         self._options = options
+        self._waits_for_space = notify is not None
         self._event_log = None if options.event_log is None else EventLog(options.event_log)
         self.address = ""
         self.listeners: list[Callable[[fx.ServerEffect], None]] = []
@@ -126,7 +131,7 @@ class ServerProcess:
             machine = _make_machine(options, run_name, saved)
             if self._store is not None:
                 self._store.set_run_name(machine.run_name)
-                self._saver = CheckpointSaver(self._store, machine, options.checkpoint_every_s)
+                self._saver = CheckpointSaver(self._store, machine, options.checkpoint_every_s, notify or log.warning)
                 self.listeners.append(self._saver.on_effect)
                 save_final_state = self._saver.save
                 allocate_copy = self._store.allocate_file_backed_array
@@ -227,6 +232,7 @@ class ServerProcess:
             return
         started_s = time.monotonic()
         machine.split_run.scheduler.request_pause()
+        self._saver.is_pausing = True
         await self._saver.save()  # The manager may kill this process before the wait is over.
         while machine.members.by_peer and machine.phase is ServerPhase.RUNNING:
             limit_s = MAX_LAST_STEPS_WAIT_S if machine.awaits_last_steps else INTERRUPT_REPORT_S
@@ -242,7 +248,7 @@ class ServerProcess:
         if self._server is not None:
             await self.service.shut_down()
         if self._saver is not None:  # No round can be committed after this point.
-            await self._saver.close()
+            await self._saver.close(waits_for_space=self._waits_for_space)
         if self._server is not None:
             await self._server.stop(grace=0.5)
             if self.service.admission.tunnels is not None:
@@ -250,6 +256,10 @@ class ServerProcess:
             self._server = None
         if self._event_log is not None:
             self._event_log.close()
+
+    @property
+    def is_waiting_for_space(self) -> bool:
+        return self._saver is not None and self._saver.is_waiting_for_space
 
     def check_saved(self, what: str) -> None:
         """Raise `ResourceError` about `what` if checkpoints are enabled, but lack the model. Call after `close`."""
@@ -279,7 +289,10 @@ class ServerProcess:
 
 
 async def serve(
-    options: ServerOptions, on_ready: Callable[[ServerProcess], None], metrics: ServerMetrics | None = None
+    options: ServerOptions,
+    on_ready: Callable[[ServerProcess], None],
+    metrics: ServerMetrics | None = None,
+    notify: Callable[[str], None] | None = None,
 ) -> bool:
     """Run a server until its run has finished and `--linger` has elapsed, or until a signal pauses the run.
 
@@ -290,6 +303,7 @@ async def serve(
 
     Args:
         on_ready: Called once the server is listening.
+        notify: The argument of `ServerProcess`.
 
     Returns:
         True if the run was paused, False if it finished.
@@ -298,7 +312,7 @@ async def serve(
         ResourceError: The last checkpoint could not be written.
     """
     loop = asyncio.get_running_loop()
-    process = ServerProcess(options)
+    process = ServerProcess(options, notify)
     if metrics is not None:
         process.listeners.append(metrics.record)
         metrics.set_service(process.service, loop)
@@ -313,8 +327,8 @@ async def serve(
         machine = process.service.machine
         has_run = machine.replica is not None or len(machine.members) > 0
 
-        if pause_requested.is_set():
-            if is_repeated:
+        if pause_requested.is_set() or process.is_waiting_for_space:
+            if is_repeated or (process.is_waiting_for_space and number == signal.SIGTERM):
                 log.warning("exiting immediately; only the workers hold the unsaved progress")
                 os._exit(InterruptedRunError.exit_code)  # sys.exit would wait for a thread that is stuck on the disk.
         elif machine.phase is ServerPhase.FINISHED:

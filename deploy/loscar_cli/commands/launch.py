@@ -365,9 +365,12 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     """Run the server and the workers, and return the exit status of the training command."""
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
     from loscar_cli.launch.supervisor import supervise
+    from loscar_cli.run_dir.integrity import lacks_only_results
 
     run_dir = args.output / selected.name
     server = LocalServer(settings, run_dir / "logs" / "server.log")
+    if not args.unattended and lacks_only_results(run_dir):
+        return await _write_results(server, run_dir)
     local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
     script = ScriptOptions(
         command=args.command,
@@ -426,6 +429,18 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     if not isinstance(workers, ScriptWorkers) and workers.error is not None:
         raise workers.error
     return outcome.exit_status
+
+
+async def _write_results(server: LocalServer, run_dir: Path) -> int:
+    """Let the server complete the directory of a finished run. Its script would only overwrite its own results."""
+    await server.start()
+    server.stop()
+    await server.supervise()
+    announce(
+        f"{run_dir.name} had finished, and its final model is now in {run_dir / 'model.safetensors'}.",
+        "To train again, repeat the command.",
+    )
+    return 0
 
 
 def _advise(args: Namespace, run_dir: Path, failure: FailureRecord | None, status: int, goal: str) -> str:

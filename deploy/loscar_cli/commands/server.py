@@ -157,7 +157,7 @@ def run(args: Namespace) -> int:
 
         async def serve_and_write() -> bool:
             try:
-                paused = await serve(server, on_ready, metrics)
+                paused = await serve(server, on_ready, metrics, _notify_parent if args.exit_with_parent else None)
             finally:
                 if dashboard is not None:
                     await dashboard.finish()
@@ -168,6 +168,12 @@ def run(args: Namespace) -> int:
         paused = event_loops.run(serve_and_write())
     # Exit as if killed by SIGTERM, so that a script or supervisor can see that the run has not finished.
     return 128 + signal.SIGTERM if paused else 0
+
+
+def _notify_parent(text: str) -> None:
+    """Let the command that has started this server show a message, because the server's log may be on a full disk."""
+    log.info("%s", text)
+    print_json({"notice": text})
 
 
 def read_server_options(args: Namespace) -> ServerOptions:

@@ -8,6 +8,7 @@ import msgspec
 
 from loscar_cli.hosts.config import FleetConfig
 from loscar_core.system.atomic_files import write_atomic
+from loscar_core.system.spare_directory import SpareDirectory
 from loscar_proto.formats.stored_json import read_stored_json
 from loscar_proto.formats.version import record_format
 from loscar_proto.migration.directories import require_known_format
@@ -54,4 +55,5 @@ class FleetRecord(msgspec.Struct, forbid_unknown_fields=True):
 def has_checkpoint(run_dir: Path) -> bool:
     """Return whether a run can continue, from a checkpoint on this machine or on its main host."""
     record = FleetRecord.read(run_dir)
-    return any(run_dir.glob("checkpoints/state-*")) or (record is not None and record.has_checkpoint)
+    is_here = any(run_dir.glob("checkpoints/state-*")) or bool(SpareDirectory(run_dir / "checkpoints").find("state-*"))
+    return is_here or (record is not None and record.has_checkpoint)

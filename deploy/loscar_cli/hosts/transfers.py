@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import re
+import shutil
 import textwrap
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_cli.hosts.busy_hosts import FoundJob, check_replaceable
+from loscar_cli.hosts.fleet_record import has_checkpoint
 from loscar_cli.hosts.project_files import adopt_results
 from loscar_cli.hosts.remote.workspace import (
     FileStamp,
@@ -94,14 +96,17 @@ class Transfers:
         run_dir = self._launch.run_dir
         paths = list(list_files(run_dir))
         run = await self._session.call("describe_run", name=run_dir.name)
-        if _has_checkpoint(run["files"]) or not _has_checkpoint(paths):
+        if _has_checkpoint(run["files"]) or not has_checkpoint(run_dir):
             return
         checkpoint = await asyncio.to_thread(load_newest_checkpoint, run_dir / CHECKPOINTS_DIR)
         assert checkpoint is not None
+        file = run_dir / CHECKPOINTS_DIR / checkpoint.path.name
+        if file != checkpoint.path:  # The server has rescued it from a full disk.
+            await asyncio.to_thread(shutil.move, checkpoint.path, file)
         others = [Path(run_dir.name, path) for path in filter(HANDED_OVER_FILE.fullmatch, paths)]
 
         # The checkpoint comes last, so that the next command repeats an interrupted transfer.
-        for part in (others, [checkpoint.path.relative_to(run_dir.parent)]):
+        for part in (others, [file.relative_to(run_dir.parent)]):
             await self._session.upload(run_dir.parent, part, str(self._workspace.runs), lambda _: None)
         announce(f"{self._name}: it has the checkpoint of {run_dir.name} from now on")
 

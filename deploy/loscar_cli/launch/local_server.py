@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import signal
 from collections.abc import Mapping
@@ -12,8 +13,9 @@ from random import SystemRandom
 from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, start_child
+from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.options import to_arguments
-from loscar_core.errors import PortInUseError
+from loscar_core.errors import InterruptedRunError, PortInUseError
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_proto.rpc.address import check_port_free, is_loopback
 
@@ -66,6 +68,7 @@ class LocalServer:
     """
 
     _child: ChildProcess
+    _output: asyncio.Task[bytes]
 
     def __init__(self, settings: Mapping[str, Any], log_file: Path) -> None:
         self._arguments = [*to_arguments(settings), "--json"]
@@ -78,10 +81,23 @@ class LocalServer:
         self._child = await start_child(
             self._stack, "loscar_cli server", self._arguments, self._log_file, read_stdout=True
         )
-        return await self._child.read_announcement()
+        addresses = await self._child.read_announcement()
+        self._output = asyncio.create_task(self._show_notices(), name="server output")
+        return addresses
+
+    async def _show_notices(self) -> bytes:
+        """Print the server's messages for the user until it exits. Return its last other line, which has its error."""
+        assert self._child.process.stdout is not None
+        last_line = b""
+        async for line in self._child.process.stdout:
+            if line.startswith(b'{"notice"'):
+                announce(WarningLine(f"warning: {json.loads(line)['notice']}"))
+            else:
+                last_line = line
+        return last_line
 
     async def supervise(self) -> None:
-        """Return when the server has exited in an orderly way.
+        """Return when the server has exited in an orderly way, or after a repeated `stop`.
 
         Raises:
             LoscarError: If the server has failed, or could not be restarted.
@@ -94,10 +110,10 @@ class LocalServer:
             if status is None:
                 with suppress(OSError):  # A full disk must not end the run.
                     rotate_if_large(self._log_file)
-            elif status in (0, PAUSED_EXIT_STATUS):
+            elif status in (0, PAUSED_EXIT_STATUS) or (status == InterruptedRunError.exit_code and self._is_stopping):
                 return
             elif status > 0 or self._is_stopping or num_restarts == MAX_RESTARTS:
-                raise await self._child.read_error("the server failed")
+                raise await self._child.read_error("the server failed", await self._output)
             else:
                 log.warning("the server was killed; starting it again")
                 num_restarts += 1

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from loscar_cli.options import explicit_options, read_run_config
 from loscar_cli.run_dir.reader import read_statuses, read_summary
+from loscar_core.project.script_report import SCRIPT_PENDING_FILE
 from loscar_core.protocol.config import RunConfig
 from loscar_proto.formats.worker_state import require_intact_states
 from loscar_server.checkpoint import load_newest_checkpoint
@@ -32,6 +33,14 @@ def read_saved_step(directory: Path) -> int | None:
     """Return the run's step in a directory's newest checkpoint, if it has any. Raises UnreadableFileError."""
     newest = load_newest_checkpoint(directory)
     return None if newest is None else newest.state.replica.steps
+
+
+def lacks_only_results(run_dir: Path) -> bool:
+    """Return whether a split run and its script have ended, but the server could not write the model or the summary."""
+    if (run_dir / SCRIPT_PENDING_FILE).exists() or not (run_dir / "checkpoints").is_dir():
+        return False
+    newest = load_newest_checkpoint(run_dir / "checkpoints")
+    return newest is not None and newest.state.config.split_work and bool(newest.state.finish_reason)
 
 
 def require_applicable_options(args: Namespace, saved: RunConfig | None) -> None:

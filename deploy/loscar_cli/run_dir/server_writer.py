@@ -18,7 +18,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import RunStatus
-from loscar_core.system.atomic_files import BestEffortWrites
+from loscar_core.system.atomic_files import BestEffortWrites, explain_write_error
 from loscar_core.system.new_files import check_absent
 from loscar_proto.formats.model_file import save_model
 from loscar_server.service import ParameterService
@@ -27,6 +27,7 @@ log = logging.getLogger("loscar")
 
 STATUS_INTERVAL_S = 1.0
 MAX_FINAL_EVALUATION_S = 3600.0
+FULL_DISK_HINT = "free space there, and repeat the command, which writes the run's results without training again"
 
 
 def _count_early_departures(status: RunStatus) -> int:
@@ -130,12 +131,16 @@ class ServerRunWriter:
             state = await service.copy_state()
             if state is None:
                 return
-            self._run_dir.write_summary(summarize_directory(state.config, status, list(members), self._run_dir))
             if state.config.shard.count == 1:
-                replica = state.replica
-                await asyncio.to_thread(save_model, self._run_dir.model, state.layout, replica.vector, replica.buffers)
+                path, replica = self._run_dir.model, state.replica
+                with explain_write_error(path):
+                    await asyncio.to_thread(save_model, path, state.layout, replica.vector, replica.buffers)
+            # The summary comes last, because it marks the directory as complete.
+            self._run_dir.write_summary(summarize_directory(state.config, status, list(members), self._run_dir))
         except (OSError, ResourceError) as error:  # Log it now, because the server may linger for a long time.
             log.error("--output: %s", error)
+            if isinstance(error, ResourceError) and self._args.checkpoint_dir is not None and self._args.resume:
+                raise error.with_hint(FULL_DISK_HINT) from None
             raise
         log.info("the run's model and report are in %s", self._run_dir.path)
         # The server may linger for minutes, so the report is written now, and again once the scripts have ended.
