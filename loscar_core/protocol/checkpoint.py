@@ -25,6 +25,7 @@ class WorkerAccount:
         earlier: The work of the processes before it.
         loss: Moving average of the training loss, or None if it is unknown or not finite.
         advanced_s: Run time at which the latest batch was reported.
+        current_steps, earlier_steps: The optimizer steps that belong to `current` and `earlier`.
     """
 
     name: str
@@ -33,6 +34,13 @@ class WorkerAccount:
     earlier: WorkReport = WorkReport()
     loss: float | None = None
     advanced_s: float = 0.0
+    current_steps: int = 0
+    earlier_steps: int = 0
+
+    @property
+    def steps(self) -> int:
+        """The optimizer steps of all processes."""
+        return min(MAX_BATCHES, self.current_steps + self.earlier_steps)
 
     @property
     def total(self) -> WorkReport:

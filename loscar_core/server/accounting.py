@@ -1,7 +1,7 @@
 """Keeps the account that a run shows to its user: who did the work, what that gained, the losses and the warnings.
 
 The workers' counters are cumulative, so a server that resumes from an older checkpoint
-catches up with their next heartbeats.
+catches up with their next heartbeats. `LatestAccounts` cover the workers that have crashed with the previous server.
 """
 
 from __future__ import annotations
@@ -81,6 +81,15 @@ class Gain(NamedTuple):
     alone_range_s: tuple[float, float] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class LatestAccounts:
+    """The workers' accounts at the run's `step`, which may be later than that of the newest checkpoint."""
+
+    run_id: bytes
+    step: int
+    workers: tuple[WorkerAccount, ...]
+
+
 @dataclass(slots=True)
 class _SharedTime:
     """The time in which a worker has trained beside others, and the work of all workers in that time."""
@@ -133,6 +142,25 @@ class Accountant:
         self._shared: dict[str, _SharedTime] = {}
         self._total_work = 0.0
         self._conditions: dict[Hashable, _Condition] = {}
+        self._offered: tuple[WorkerAccount, ...] = ()
+        self._min_offered_step = 0.0
+
+    def offer(self, latest: LatestAccounts, checkpoint_step: int) -> None:
+        """Keep a previous server's last accounts until it is known whether the model has the steps that they count."""
+        self._offered = latest.workers
+        self._min_offered_step = (checkpoint_step + latest.step) / 2
+
+    def on_run_step(self, step: int) -> None:
+        """Adopt the offered accounts if the run continues nearer to their step than to the checkpoint's.
+
+        Otherwise the run trains their steps again. A surviving worker or a script's own checkpoint can avoid that.
+        """
+        if step <= self._min_offered_step:
+            return
+        for account in self._offered:
+            if account.total.batches >= self.workers.get(account.name, account).total.batches:
+                self.workers[account.name] = account
+        self._offered = ()
 
     def export_state(self) -> RunAccount:
         return replace(self.account, workers=tuple(self.workers.values()))
@@ -179,16 +207,18 @@ class Accountant:
             outage_s=max(account.outage_s, min(report.elapsed_s - elapsed_s, self._max_outage_s)),
         )
         if work.batches and (name in self.workers or len(self.workers) < MAX_ACCOUNTS):
-            self._record_work(name, incarnation, work, report.loss, elapsed_s)
+            self._offered = ()  # The run trains again, so it has not continued from their step.
+            self._record_work(name, incarnation, work, report, elapsed_s)
 
-    def _record_work(self, name: str, incarnation: bytes, work: WorkReport, loss: float | None, now_s: float) -> None:
+    def _record_work(self, name: str, incarnation: bytes, work: WorkReport, report: WorkerReport, now_s: float) -> None:
         old = self.workers.get(name) or WorkerAccount(name)
         if old.incarnation != incarnation or work.batches < old.current.batches:  # Another process has this name.
-            old = replace(old, incarnation=incarnation, earlier=old.total, current=WorkReport())
+            old = replace(
+                old, incarnation=incarnation, earlier=old.total, earlier_steps=old.steps, current=WorkReport()
+            )
             self.progress_rate.restart()
-        new = replace(
-            old, current=WorkReport(work.batches, work.amount, work.alone_s, alone_error_s=work.alone_error_s)
-        )
+        current = WorkReport(work.batches, work.amount, work.alone_s, alone_error_s=work.alone_error_s)
+        new = replace(old, current=current, current_steps=report.steps)
 
         if num_new := work.batches - old.current.batches:
             # A worker's time counts as shared only if another worker has advanced since its last report.
@@ -201,6 +231,7 @@ class Accountant:
             shared.last_total_work = self._total_work
 
             # Smooth the loss over the most recent batches.
+            loss = report.loss
             if loss is not None and old.loss is not None:
                 weight = min(1.0, num_new / min(work.batches, LOSS_WINDOW_BATCHES))
                 loss = weight * loss + (1 - weight) * old.loss

@@ -35,6 +35,7 @@ from loscar_proto.rpc.auth import check_server_security
 from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
 from loscar_proto.rpc.iroh_address import read_relay_url
 from loscar_proto.rpc.join_url import JoinUrlIssuer
+from loscar_server.account_file import AccountFile
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
@@ -121,6 +122,7 @@ class ServerProcess:
         self._tasks: list[asyncio.Task[None]] = []
         self._store: CheckpointStore | None = None
         self._saver: CheckpointSaver | None = None
+        self._account_file: AccountFile | None = None
 
         save_final_state = allocate_copy = None
         with ExitStack() as on_failure:
@@ -133,6 +135,9 @@ class ServerProcess:
                 self._store.set_run_name(machine.run_name)
                 self._saver = CheckpointSaver(self._store, machine, options.checkpoint_every_s, notify or log.warning)
                 self.listeners.append(self._saver.on_effect)
+                self._account_file = AccountFile(self._store.directory, machine)
+                if options.resume:
+                    self._account_file.restore()
                 save_final_state = self._saver.save
                 allocate_copy = self._store.allocate_file_backed_array
             on_failure.pop_all()
@@ -210,6 +215,8 @@ class ServerProcess:
         self._tasks = [self._timer_task, monitor]
         if self._saver is not None:
             self._tasks.append(asyncio.create_task(self._saver.run(), name="checkpoints"))
+        if self._account_file is not None:
+            self._tasks.append(asyncio.create_task(self._account_file.run(), name="accounts"))
         self.address = format_address(host, bound_port)
         return self.address
 
@@ -249,6 +256,9 @@ class ServerProcess:
             await self.service.shut_down()
         if self._saver is not None:  # No round can be committed after this point.
             await self._saver.close(waits_for_space=self._waits_for_space)
+            replica = self.service.machine.replica
+            if self._account_file is not None and replica and replica.position == self._saver.saved_position:
+                self._account_file.remove()
         if self._server is not None:
             await self._server.stop(grace=0.5)
             if self.service.admission.tunnels is not None:

@@ -8,6 +8,7 @@ import logging
 import os
 from argparse import Namespace
 from dataclasses import replace
+from typing import Any
 
 from loscar_cli.monitor.trackers import open_trackers
 from loscar_cli.run_dir.ownership import RESULT_FILES, is_users_directory
@@ -16,8 +17,9 @@ from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.atomic_files import BestEffortWrites, explain_write_error
 from loscar_core.system.new_files import check_absent
 from loscar_proto.formats.model_file import save_model
@@ -57,7 +59,7 @@ class ServerRunWriter:
         try:
             return [status for status in read_statuses(self._run_dir.path) if status.run_id == run_id]
         except (ConfigError, OSError) as error:
-            log.warning("the dashboard starts without the run's earlier losses: %s", error)
+            log.warning("the run's earlier statuses are left out: %s", error)
             return []
 
     def start(self, service: ParameterService) -> None:
@@ -115,6 +117,18 @@ class ServerRunWriter:
             except (LoscarError, OSError) as error:
                 log.warning("no report was written: %s", error)
 
+    def _summarize(self, state: SavedState, previous: RunStatus, status: RunStatus) -> dict[str, Any]:
+        """Return the summary of the workers in the last two statuses, followed by all others that have trained."""
+        members = {member.name: member for member in (*previous.members, *status.members)}
+        accounts = state.account.workers
+        if departed := [account.name for account in accounts if account.name not in members]:
+            last_seen = {m.name: m for earlier in self.read_earlier_statuses(status.run_id) for m in earlier.members}
+            members |= {name: last_seen.get(name, MemberStatus(name=name)) for name in departed}
+        for account in accounts:  # A status has the steps of only the latest process.
+            members[account.name] = replace(members[account.name], steps=account.steps)
+        status = replace(status, members=tuple(members.values()))
+        return summarize_directory(state.config, status, list(members), self._run_dir)
+
     async def _write_until_finished(self, service: ParameterService) -> None:
         try:
             status = service.current_status()
@@ -125,9 +139,6 @@ class ServerRunWriter:
                 finished = service.finished.is_set()
                 previous, status = status, service.current_status()
                 await asyncio.to_thread(self._record, status)
-            # Include the workers that have left since the previous status.
-            members = {m.name: m for m in (*previous.members, *status.members)}
-            status = replace(status, members=tuple(members.values()))
             state = await service.copy_state()
             if state is None:
                 return
@@ -136,7 +147,7 @@ class ServerRunWriter:
                 with explain_write_error(path):
                     await asyncio.to_thread(save_model, path, state.layout, replica.vector, replica.buffers)
             # The summary comes last, because it marks the directory as complete.
-            self._run_dir.write_summary(summarize_directory(state.config, status, list(members), self._run_dir))
+            self._run_dir.write_summary(await asyncio.to_thread(self._summarize, state, previous, status))
         except (OSError, ResourceError) as error:  # Log it now, because the server may linger for a long time.
             log.error("--output: %s", error)
             if isinstance(error, ResourceError) and self._args.checkpoint_dir is not None and self._args.resume:

@@ -53,6 +53,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     # The account gives the status its shares, losses and estimates.
     if server.has_opened_round:
         elapsed_s = max(0.0, server.handler.elapsed_s(server.now))
+        server.accountant.on_run_step(max(server.run_steps, server.replica.steps if server.replica else 0))
         server.accountant.record(member.name, member.incarnation, _for_account(server, member, report), elapsed_s)
         server.accountant.progress_rate.add(elapsed_s, server.progress(server.now) or 0.0)
 

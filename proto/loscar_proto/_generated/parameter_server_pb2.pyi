@@ -976,17 +976,21 @@ class RunAccount(_message.Message):
     def __init__(self, workers: _Optional[_Iterable[_Union[WorkerAccount, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., script: _Optional[str] = ..., total_steps: _Optional[int] = ..., outage_s: _Optional[float] = ..., loop: _Optional[_Union[MicroBatchReport, _Mapping]] = ...) -> None: ...
 
 class WorkerAccount(_message.Message):
-    __slots__ = ("name", "incarnation", "current", "earlier", "loss", "advanced_s")
+    __slots__ = ("name", "incarnation", "current", "earlier", "loss", "advanced_s", "current_steps", "earlier_steps")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     EARLIER_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     ADVANCED_S_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_STEPS_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_STEPS_FIELD_NUMBER: _ClassVar[int]
     name: str
     incarnation: bytes
     current: WorkReport
     earlier: WorkReport
     loss: float
     advanced_s: float
-    def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., advanced_s: _Optional[float] = ...) -> None: ...
+    current_steps: int
+    earlier_steps: int
+    def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., current: _Optional[_Union[WorkReport, _Mapping]] = ..., earlier: _Optional[_Union[WorkReport, _Mapping]] = ..., loss: _Optional[float] = ..., advanced_s: _Optional[float] = ..., current_steps: _Optional[int] = ..., earlier_steps: _Optional[int] = ...) -> None: ...

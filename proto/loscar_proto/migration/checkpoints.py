@@ -48,9 +48,20 @@ def migrate_checkpoint(metadata: Mapping[str, str], arrays: NamedArrays) -> Name
             raise MalformedMessageError(describe_newer_format(message.format))
         if message.format == 2:  # The checkpoints of format 3 have this number too.
             _drop_hashes_of_format_2(message.account.loop)
+        if 2 <= message.format <= 4:
+            _estimate_steps_of_workers(message)
             message.format = FORMAT_VERSION
             return {**arrays, "state": np.frombuffer(message.SerializeToString(), np.uint8)}
     return arrays
+
+
+def _estimate_steps_of_workers(message: pb.SavedState) -> None:
+    """Derive the optimizer steps, which accounts up to format 4 lack, from the work that they record."""
+    splits_work = message.state.config.split_work
+    for worker in message.account.workers:
+        current, earlier = (round(w.amount) if splits_work else w.batches for w in (worker.current, worker.earlier))
+        worker.current_steps = worker.current_steps or current
+        worker.earlier_steps = worker.earlier_steps or earlier
 
 
 def _drop_hashes_of_format_2(loop: pb.MicroBatchReport) -> None:
