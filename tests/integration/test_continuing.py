@@ -270,14 +270,12 @@ def test_run_with_the_same_name_uses_neither_the_state_nor_the_position_of_anoth
 ) -> None:
     monkeypatch.chdir(tmp_path)
     options = "--min-workers", "1", "--split-work", "--run-name", "run-2"
-    old, refusing, new = (processes.server(*options).address for _ in range(3))
+    old, new = (processes.server(*options).address for _ in range(2))
     with pytest.raises(KeyboardInterrupt), loscar.attach(old, name="w"):
         train_with_average(interrupt_at=12)
-    with pytest.raises(ConfigError, match="checkpoint that this run did not write"), loscar.attach(refusing, name="w"):
-        train_with_average()
-    Path("own.pt").unlink()
     with loscar.attach(new, name="w"):
         result = train_with_average()
+    assert status_of(new).micro_batches == {"trained": 12, "repeated": 0, "never_trained": 0}
     Path("own.pt").unlink()
     torch.testing.assert_close(result, train_with_average())
 

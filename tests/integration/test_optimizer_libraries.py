@@ -146,7 +146,8 @@ def test_foreign_checkpoint_of_bitsandbytes_is_noticed(address: str) -> None:
     earlier.run()
     state = earlier.optimizer.state_dict()
     del earlier
-    with pytest.raises(ConfigError, match="checkpoint that this run did not write"):
+    train(address, make, interrupted_epoch=0)
+    with pytest.raises(ConfigError, match="has loaded an optimizer's state from elsewhere"):
         train(address, make_resumed)
 
 

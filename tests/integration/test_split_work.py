@@ -358,14 +358,6 @@ def without_backward(model: nn.Sequential, _: Any) -> None:
     model[0].weight.grad = torch.ones(2, 2)
 
 
-def resumed_from_elsewhere(model: nn.Sequential) -> None:
-    optimizer = Adam(model.parameters())
-    moments = {"step": 7, "exp_avg": torch.rand_like(model[0].weight), "exp_avg_sq": torch.rand_like(model[0].weight)}
-    optimizer.load_state_dict(optimizer.state_dict() | {"state": {0: moments}})
-    loss_of(model).backward()
-    optimizer.step()
-
-
 def step_in_backward(model: nn.Sequential) -> None:
     optimizers = {parameter: Adam([parameter]) for parameter in model.parameters()}  # Has state when it joins.
     for parameter in optimizers:
@@ -382,7 +374,6 @@ REFUSALS = {
     loading_after_asking: "loads a batch only if",
     short_first_step: "later steps have more micro-batches",
     without_backward: "without a call of backward",
-    resumed_from_elsewhere: "checkpoint that this run did not write",
     step_in_backward: "inside the backward pass",
 }
 
@@ -412,8 +403,8 @@ def plain(model: nn.Sequential, _: Any) -> None:
 def test_script_that_catches_its_refusal_is_refused_again_and_does_not_join_twice(processes: Processes) -> None:
     with closing(loscar.attach(processes.server("--min-workers", "1", "--split-work").address).__enter__()) as run:
         sessions = []
-        for train in (resumed_from_elsewhere, plain):
-            with pytest.raises(ConfigError, match="checkpoint that this run did not write"):
+        for train in (step_in_backward, plain):
+            with pytest.raises(ConfigError, match="inside the backward pass"):
                 train(make_model())
             sessions.append(run.session)
         assert sessions[0] is sessions[1] is not None
