@@ -33,7 +33,7 @@ from loscar_cli.run_dir.reader import HOSTS_DIR, load_options
 from loscar_cli.run_dir.seed import choose_seed
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions, parse_metadata
-from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
+from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError, ResourceError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.project.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
 from loscar_core.protocol.config import RunConfig
@@ -420,6 +420,8 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
     )
     if outcome.run is not None:
+        if server.was_interrupted and outcome.run.phase == "finished" and not RunDirectory.is_complete(run_dir):
+            raise ResourceError(f"{run_dir.name} has finished, but its server was ended before it had saved the run")
         if (run_dir / HOSTS_DIR).exists():
             from loscar_cli.run_dir.report import add_final_host_states
 
@@ -484,6 +486,10 @@ def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, f
             announce(f"The saved model has only {saved_step:,} of {run.step:,} steps, so the others may be repeated.")
         if record is None:
             announce("Other machines wait ten minutes for this run. Later, run their command again too.")
+    elif run.step:
+        announce(
+            f"{run_dir.name} has no checkpoint, so its {run.step:,} steps are lost unless another machine has them."
+        )
 
 
 def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:

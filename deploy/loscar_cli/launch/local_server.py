@@ -65,6 +65,9 @@ class LocalServer:
     Args:
         settings: The server's options, by name. They must select fixed ports, so that a restart keeps them.
         log_file: File that receives the server's log.
+
+    Attributes:
+        was_interrupted: Whether a repeated `stop` has ended the server before it had saved the run.
     """
 
     _child: ChildProcess
@@ -75,6 +78,7 @@ class LocalServer:
         self._log_file = log_file
         self._stack = AsyncExitStack()
         self._is_stopping = False
+        self.was_interrupted = False
 
     async def start(self) -> Any:
         """Start the server, and return the addresses that `loscar server --json` announces when it is ready."""
@@ -110,7 +114,10 @@ class LocalServer:
             if status is None:
                 with suppress(OSError):  # A full disk must not end the run.
                     rotate_if_large(self._log_file)
-            elif status in (0, PAUSED_EXIT_STATUS) or (status == InterruptedRunError.exit_code and self._is_stopping):
+            elif status in (0, PAUSED_EXIT_STATUS):
+                return
+            elif status == InterruptedRunError.exit_code and self._is_stopping:
+                self.was_interrupted = True
                 return
             elif status > 0 or self._is_stopping or num_restarts == MAX_RESTARTS:
                 raise await self._child.read_error("the server failed", await self._output)
