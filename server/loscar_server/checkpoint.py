@@ -54,6 +54,9 @@ NUM_RECENT_CHECKPOINTS = 3
 class CheckpointStore:
     """The checkpoint directory of one run, locked against use by other servers. It is created if necessary.
 
+    Attributes:
+        spare: The directory that `rescue` writes to.
+
     Raises:
         ConfigError: The directory is not writable, or another server is using it.
     """
@@ -61,6 +64,7 @@ class CheckpointStore:
     def __init__(self, directory: Path, max_checkpoints: int = DEFAULT_MAX_CHECKPOINTS) -> None:
         self.directory = directory
         self.max_checkpoints = max_checkpoints
+        self.spare = SpareDirectory(directory)
         self._last_intact: Path | None = None  # Newest checkpoint that this process has written or read.
         with explain_write_error(f"checkpoints in {directory}", ConfigError):
             directory.mkdir(parents=True, exist_ok=True)
@@ -68,10 +72,8 @@ class CheckpointStore:
         try:
             lock_exclusively(self._lock)
         except OSError:
-            os.close(self._lock)
+            self.close()
             raise ConfigError(f"checkpoints in {directory}: another server uses this directory") from None
-        self._spare = SpareDirectory(directory)
-        self._spare.reserve()
 
     @property
     def run_name(self) -> str | None:
@@ -93,7 +95,6 @@ class CheckpointStore:
 
     def close(self) -> None:
         """Release the directory for another server."""
-        self._spare.release()
         os.close(self._lock)
 
     def allocate_file_backed_array(self, size: int) -> Floats | None:
@@ -119,7 +120,7 @@ class CheckpointStore:
         self._write_making_space(path, encode_server_state(state))
         sync_directory(self.directory)
         self._last_intact = path
-        self._spare.clear()
+        self.spare.clear()
         self._prune(path)
         return path
 
@@ -127,12 +128,12 @@ class CheckpointStore:
         """Write a checkpoint to the spare directory, and return its path, or None if that fails too. This blocks."""
         arrays = encode_server_state(state)
         header = _encode_header(arrays)
-        for target in self._spare.iter_targets():
+        for target in self.spare.iter_targets():
             path = target / _name_checkpoint(state)
             with contextlib.suppress(OSError):
                 _write_file(path, header, arrays)
                 sync_directory(target)
-                for earlier in set(self._spare.find("*")) - {path}:
+                for earlier in set(self.spare.find("*")) - {path}:
                     earlier.unlink()
                 return path
         return None

@@ -78,6 +78,7 @@ class CheckpointSaver:
 
     async def run(self) -> None:
         """Write checkpoints until canceled. After the run has finished, this retries a final checkpoint that failed."""
+        self._store.spare.reserve()
         while True:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._save_requested.wait(), self._interval_s)
@@ -120,6 +121,7 @@ class CheckpointSaver:
         while self.is_waiting_for_space and self._disk_error:
             await asyncio.sleep(SPACE_RETRY_INTERVAL_S)
             await self.save()
+        self._store.spare.release()
         self._store.close()
         self._closed = True
 
