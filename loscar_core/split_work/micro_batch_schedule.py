@@ -191,6 +191,8 @@ class MicroBatchScheduler:
             report.empty or subtract_merged_ranges(set(trained).difference(passed), passed)
         )
         worker.num_trained = max(worker.num_trained, report.num_omitted + len(report.trained))
+        if (num_spoiled := report.num_spoiled - worker.report.num_spoiled) > 0 and self._has_healthy_peer(worker):
+            self.ledger.drop(num_spoiled)
 
         # Update what is known about the worker.
         status_before = worker.status
@@ -216,6 +218,10 @@ class MicroBatchScheduler:
         is_awaited = is_main and self._awaits_main
         self._schedule_plan(is_early=report.is_early or is_awaited or worker.status != status_before)
         return worker
+
+    def _has_healthy_peer(self, worker: ScheduledWorker) -> bool:
+        """Return whether another loop trains well, so that this one's failures are not the script's own."""
+        return any(other is not worker and not other.report.is_failing for other in self.shares)
 
     def record_rates(self, decisions: RateDecisions) -> None:
         """Record the main worker's learning rates, for which other loops may be waiting."""
@@ -334,7 +340,7 @@ class MicroBatchScheduler:
         for worker in able:
             if worker.report.is_failing:
                 worker.queue = split_ranges(worker.queue, position)[0]
-                self.ledger.is_estimate = True  # Its last micro-batches count as done, although they had no effect.
+                self.ledger.is_estimate = True  # It is not known exactly which of its steps have had an effect.
         return healthy
 
     def _assign(self, able: Sequence[ScheduledWorker], now: float) -> None:

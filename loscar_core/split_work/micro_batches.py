@@ -216,6 +216,7 @@ class MicroBatchReport:
         samples_per_step: Number of samples in a full step on all ranks together, or 0 if only `steps` show it.
         is_failing: Whether the loop's weights or recent losses are not finite, so that other loops should get its work.
         is_leaving: Whether a signal has asked the loop to stop, so that it only trains the ticks that it holds.
+        num_spoiled: Total of the micro-batches that a failing loop with finite weights has computed in vain.
     """
 
     per_step: int
@@ -245,6 +246,7 @@ class MicroBatchReport:
     samples_per_step: int = 0
     is_failing: bool = False
     is_leaving: bool = False
+    num_spoiled: int = 0
 
     @property
     def wants_work(self) -> bool:

@@ -34,6 +34,10 @@ class Handover:
     def is_main(self) -> bool:
         return self._servers.primary.communicator.status.is_main_worker
 
+    @property
+    def has_begun(self) -> bool:
+        return self._cursor.is_leaving
+
     def begin(self) -> bool:
         """Ask for no further work, and return whether the loop has to go on until `is_complete`."""
         has_peers = self._servers.primary.communicator.status.has_peers

@@ -379,6 +379,7 @@ class WorkSplitter:
             has_ended=self._sync.stats.draining and not self._is_interrupted,
             is_interrupted=self._is_interrupted,
             is_failing=self._health.is_failing,
+            num_spoiled=self._health.num_spoiled,
             next_pause=self._next_pause,
             steps=self._comparison.pop_ended_steps(is_sample=not self._is_main and self._phase is _Phase.TRAINING),
         )
@@ -401,7 +402,7 @@ class WorkSplitter:
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
                 self._sync.stats.script_steps[self._sync.stats.steps :] = [self.num_begun_steps]
                 self._phase = _Phase.TRAINING
-                self._health.on_update()
+                self._health.on_update(sum(map(bool, self._step_weights)))
             self._mailbox.start_reporting(self._make_report)
             # The first report thereby travels while the loop computes the pass in which its model's call is found.
             self._waiter.report_early_if_due()
