@@ -157,11 +157,9 @@ def _duplicate(source: Path, target: Path, *, may_link: bool) -> None:
     shutil.copy2(source, target)
 
 
-def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
-    """Yield the files that were last written during the run's training, in the project and beside the saved weights."""
+def find_training_times(state_root: Path) -> list[tuple[float, float]]:
+    """Return when each start of the script has begun to train, and when it has ended, by the clock of its files."""
     starts = find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*")
-    if not starts:
-        return
     beats = find_modification_times(state_root, f"state-*/{ALIVE_MARKER}*").values()
     stops = find_modification_times(state_root, f"state-*/{STOP_MARKER}*").values()
     ends = {
@@ -171,14 +169,22 @@ def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
         )
         for start in starts.values()
     }
+    return list(ends.items())
 
+
+def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
+    """Yield the files that were last written during the run's training, in the project and beside the saved weights."""
+    starts = find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*")
+    if not starts:
+        return
+    times = find_training_times(state_root)
     directories = set(_walk_project(project, state_root))
     for state_dir in {marker.parent for marker in starts}:
         with suppress(FileNotFoundError):
             directories.update(map(Path, os.fsdecode((state_dir / OUTPUT_DIRS_FILE).read_bytes()).splitlines()))
     for directory in directories:
         for path, modified_at in find_modification_times(directory, "*", ".*").items():
-            is_result = any(start <= modified_at <= end for start, end in ends.items())
+            is_result = any(start <= modified_at <= end for start, end in times)
             if is_result and os.path.isfile(path) and os.access(path, os.R_OK) and not path.name.startswith(".loscar-"):
                 yield path
 

@@ -12,16 +12,25 @@ import re
 import shutil
 import sys
 import threading
+import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import source_from_cache
+from pathlib import Path
 from typing import Any
 
 from loscar_core.project import redirected_files
+from loscar_core.project.saved_files import SAVED_DIR, FileJournal, name_content, read_status
 from loscar_core.project.used_files import REMOVED, TOOL_DIRECTORIES, UsedFiles
 
 _LOSCAR_SOURCE = re.compile(r"(^|/)(worker/loscar|loscar_(core|proto|cli|lab))/")
 _SYSTEM_DIRECTORIES = "/proc/", "/sys/", "/etc/", os.path.dirname(os.__file__)
+
+_SCRATCH_FILE = re.compile(r"^/dev/|/(\.|torchinductor_|(tmp|pymp-)\w{8}(/|$))")
+"""Matches the files outside of the project that are caches or temporary files, and no results."""
+
+NUM_RECENT_WRITES = 4096
 
 _AnyPath = str | bytes | os.PathLike[Any]
 
@@ -37,12 +46,20 @@ class FileWatcher:
     Attributes:
         read_names: The names of the modules and small files that this process has read, in the order of first use.
         script_step: Number of optimizer steps that the script has begun, which its loop updates.
+        journal: Receives the files that the script writes while it trains, or None.
+        recent_writes: The names of the files that this process has written last.
+        appended: The status that each file had before this process first appended to it, or None for a new file.
+        started_at: The `time.time()` at which the watcher was created.
     """
 
     def __init__(self, record: UsedFiles) -> None:
         self.record = record
         self.read_names: dict[str, None] = {}
         self.script_step = 0
+        self.journal: FileJournal | None = None
+        self.recent_writes: deque[str] = deque(maxlen=NUM_RECENT_WRITES)
+        self.appended: dict[str, os.stat_result | None] = {}
+        self.started_at = time.time()
         self._thread = threading.local()
         self._input_names: set[str] = set()  # A dataset opens these files again in every epoch.
         self._aliases: dict[str, str] = {}  # For each real name, the name by which the script has read the file.
@@ -75,11 +92,11 @@ class FileWatcher:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Ignore the audit events of the calling thread, because LOSCAR and not the script uses files in this block."""
-        self._thread.is_paused = True
+        was_paused, self._thread.is_paused = getattr(self._thread, "is_paused", False), True
         try:
             yield
         finally:
-            self._thread.is_paused = False
+            self._thread.is_paused = was_paused
 
     def on_read(self, path: _AnyPath) -> None:
         path = os.fsdecode(path)
@@ -95,33 +112,47 @@ class FileWatcher:
             if ":" in self.record.versions[name]:
                 self.read_names[name] = None
 
-    def on_write(self, path: _AnyPath, *, is_removal: bool = False, is_result: bool = False) -> None:
+    def on_write(
+        self, path: _AnyPath, *, is_removal: bool = False, is_result: bool = False, appends: bool = False
+    ) -> None:
         """Record a write that is about to happen. With `is_result`, it counts even outside of the project."""
         name = self._to_name(path)
         for alias in {name, self._aliases.get(name, name)}:
             if is_result or self.record.has(alias) or self._is_covered(alias):
                 self.record.add_output(alias, REMOVED if is_removal else self.script_step)
+        is_scratch = os.path.isabs(name) and not is_result and _SCRATCH_FILE.search(name)
+        if is_removal or is_scratch or self._is_foreign(name):
+            return
+        self.recent_writes.append(name)
+        if appends and name not in self.appended:
+            self.appended[name] = read_status(self.record.project / name)
+        if (journal := self.journal) is not None:
+            journal.add(name, appends=appends)
 
     def detach_backup(self, path: _AnyPath, *, keeps_content: bool) -> None:
-        """Give a file that is about to change a new inode if it is a hard link to its backup."""
+        """Give a file that is about to change a new inode if it is a hard link to its backup, or to a saved content."""
         with suppress(OSError):
-            if redirected_files.current is not None or os.stat(path).st_nlink == 1:
+            if redirected_files.current is not None or (status := os.stat(path)).st_nlink == 1:
                 return
             real_path = os.path.realpath(os.fsdecode(path))
-            backup = self.record.find_backup(self.record.to_name(real_path))
-            if backup.samefile(real_path):
-                os.unlink(real_path)
-                with open(real_path, "xb") as file, backup.open("rb") as old:
-                    shutil.copymode(backup, real_path)
-                    if keeps_content:
-                        shutil.copyfileobj(old, file)
+            saved = self.record.state_root.glob(f"state-*/{SAVED_DIR}*/{name_content(status)}")
+            for backup in (*saved, self.record.find_backup(self.record.to_name(real_path))):
+                if backup.samefile(real_path):
+                    os.unlink(real_path)
+                    with open(real_path, "xb") as file, backup.open("rb") as old:
+                        shutil.copymode(backup, real_path)
+                        if keeps_content:
+                            shutil.copyfileobj(old, file)
+                    if keeps_content:  # Otherwise the file would seem to have been changed by someone else.
+                        os.utime(real_path, ns=(status.st_atime_ns, status.st_mtime_ns))
+                    return
 
     def _on_open(self, path: _AnyPath, flags: int) -> None:
-        if flags & (os.O_WRONLY | os.O_RDWR) and not flags & os.O_APPEND:
+        if flags & (os.O_WRONLY | os.O_RDWR):
             self.detach_backup(path, keeps_content=not flags & os.O_TRUNC)
         if flags & os.O_CREAT:
             if not os.path.isdir(path):  # `NamedTemporaryFile` passes its directory to `open`.
-                self.on_write(path)
+                self.on_write(path, appends=bool(flags & os.O_APPEND))
             return
 
         # The mode "r+" does not prove a write, because NumPy maps a dataset in that mode by default.
@@ -146,6 +177,8 @@ class FileWatcher:
             case "os.rename", (source, target, -1, -1):
                 self.on_write(source, is_removal=True)
                 self.on_write(target, is_result=self._to_name(source) in self.record.outputs)
+                for path in Path(os.fsdecode(source)).rglob("*") if self.journal is not None else ():
+                    self.on_write(os.fsdecode(target) / path.relative_to(os.fsdecode(source)))
             case ("os.remove", (path, -1)) | ("shutil.rmtree", (path, *_)):
                 self.on_write(path, is_removal=True)
 

@@ -52,6 +52,13 @@ def run(address: str | None, kind: str = "plain", **settings: Any) -> Script:
     return script
 
 
+def stop_among_peers(address: str, **settings: Any) -> None:
+    """Leave the files of a main worker that has failed before its first snapshot, while others were training too."""
+    run(address, **settings)
+    for path in (*Path().glob(".loscar/state-*/script-*"), *Path().glob(".loscar/state-*/alone-since")):
+        path.unlink()
+
+
 @pytest.mark.parametrize("kind", ["plain", *TRAINERS])
 def test_continued_script_ends_with_the_model_of_an_uninterrupted_one(kind: str, address: str) -> None:
     """Each validation of Lightning 2.6 draws a seed for its loader, which must not change the later shuffles."""
@@ -59,7 +66,8 @@ def test_continued_script_ends_with_the_model_of_an_uninterrupted_one(kind: str,
     assert status_of(address).micro_batches == {"trained": STEPS, "repeated": 0, "never_trained": 0}
     assert not list(Path().glob(".loscar/state-*"))
     alone = run(None, kind)
-    assert [step for start in starts for step in start.evaluated] == alone.evaluated
+    evaluations = starts[-1:] if kind == "plain" else starts  # A plain loop gets its list back.
+    assert [step for start in evaluations for step in start.evaluated] == alone.evaluated
     torch.testing.assert_close(starts[-1].model.state_dict(), alone.model.state_dict())
 
 
@@ -147,7 +155,7 @@ def test_lightning_computes_a_batch_in_each_skipped_epoch_only_for_a_hook(
 
 
 def test_loop_that_stops_early_soon_after_skipping_is_warned(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    run(address, best_epoch=3, interrupt_at=17)
+    stop_among_peers(address, best_epoch=3, interrupt_at=17)
     run(address, best_epoch=3, asks=False)
     assert "have used up some of its patience" in caplog.text
 
@@ -164,7 +172,7 @@ def test_loop_that_stops_early_soon_after_skipping_is_warned(address: str, caplo
 def test_loop_that_deviates_while_it_skips_is_stopped_and_the_run_can_continue(
     interrupt_at: int, settings: dict[str, Any], message: str, address: str
 ) -> None:
-    run(address, interrupt_at=interrupt_at)
+    stop_among_peers(address, interrupt_at=interrupt_at)
     files = {path: path.read_bytes() for path in Path().glob("*.pt")}
     with pytest.raises(ConfigError, match=message):
         run(address, asks=False, **settings)
@@ -172,15 +180,24 @@ def test_loop_that_deviates_while_it_skips_is_stopped_and_the_run_can_continue(
     assert run(address).model.marks.all()
 
 
+def test_lone_loop_that_is_refused_after_it_has_returned_to_its_start_destroys_nothing(address: str) -> None:
+    run(address, interrupt_at=42)
+    files = {path: path.read_bytes() for path in Path().glob("*.pt")}
+    with pytest.raises(ConfigError, match=r"the optimizer's lr is 0\.01 instead of 0\.02"):
+        run(address, rate=0.01)
+    assert all(content in read_versions(path.name) for path, content in files.items())
+    torch.testing.assert_close(run(address).model.state_dict(), run(None).model.state_dict())
+
+
 def test_best_checkpoint_that_a_continued_loop_replaces_is_kept(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    run(address, best_epoch=2, patience=99, interrupt_at=32)
+    stop_among_peers(address, best_epoch=2, patience=99, interrupt_at=32)
     best = Path("best.pt").read_bytes()
     run(address, best_epoch=2, patience=99)
     [message] = (message for message in caplog.messages if "copies are in" in message)
     assert Path(message.split()[-1], "best.pt").read_bytes() == best
 
 
-def test_files_beside_checkpoints_outside_of_the_project_are_kept(
+def test_files_beside_checkpoints_outside_of_the_project_need_no_backup(
     address: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     output = tmp_path_factory.mktemp("elsewhere")
@@ -196,8 +213,8 @@ def test_files_beside_checkpoints_outside_of_the_project_are_kept(
                 if step == last_step:
                     raise KeyboardInterrupt
         del model, optimizer
-    assert read_versions("notes.txt") == [b"first"]
-    assert len(read_versions("model.pt")) == 1
+    assert (output / "notes.txt").read_text() == "second"
+    assert not list(Path().glob(".loscar/earlier*"))
 
 
 def flip_a_stored_bit(path: Path) -> None:
@@ -223,7 +240,7 @@ MISFITS: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damaged_optimizer_state_is_refused_and_kept(damage: str, address: str) -> None:
-    run(address, interrupt_at=22)
+    stop_among_peers(address, interrupt_at=22)
     paths = list(Path().glob(".loscar/state-*/optimizer-Adam1-*"))
     for path in paths:
         DAMAGES[damage](path)
@@ -233,7 +250,7 @@ def test_damaged_optimizer_state_is_refused_and_kept(damage: str, address: str) 
 
 
 def test_earlier_optimizer_state_replaces_a_damaged_one(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    run(address, interrupt_at=22)
+    stop_among_peers(address, interrupt_at=22)
     (path,) = Path().glob(".loscar/state-*/optimizer-Adam1-22-w.pt")
     path.with_name("optimizer-Adam1-21-w.pt").write_bytes(path.read_bytes())
     DAMAGES["truncated"](path)
@@ -246,7 +263,7 @@ def test_earlier_optimizer_state_replaces_a_damaged_one(address: str, caplog: py
 def test_unusable_optimizer_state_gives_a_warning_and_a_fresh_optimizer(
     misfit: str, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run(address, interrupt_at=22)
+    stop_among_peers(address, interrupt_at=22)
     for path in list(Path().glob(".loscar/state-*/optimizer-Adam1-*")):
         MISFITS[misfit](path)
     continued = run(address)
@@ -303,7 +320,7 @@ def train_with_average(interrupt_at: int | None = None) -> tuple[torch.Tensor, l
 
 
 def test_loop_that_skips_forward_gets_one_message(address: str, caplog: pytest.LogCaptureFixture) -> None:
-    run(address, interrupt_at=22)
+    stop_among_peers(address, interrupt_at=22)
     assert "start anew" not in caplog.text
     run(address, asks=False, patience=99)
     [message] = (message for message in caplog.messages if "start anew" in message)
@@ -311,10 +328,7 @@ def test_loop_that_skips_forward_gets_one_message(address: str, caplog: pytest.L
 
 
 @pytest.mark.parametrize("interrupt_at", [12, 14])
-def test_own_checkpoint_restores_the_variables_of_a_loop(
-    interrupt_at: int, address: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The steps between that checkpoint and the interrupt are skipped, which the message says."""
+def test_own_checkpoint_restores_the_variables_of_a_loop(interrupt_at: int, address: str) -> None:
     expected_average, expected_history = train_with_average()
     Path("own.pt").unlink()
     with pytest.raises(KeyboardInterrupt), loscar.attach(address, name="w"):
@@ -322,8 +336,7 @@ def test_own_checkpoint_restores_the_variables_of_a_loop(
     with loscar.attach(address, name="w"):
         average, history = train_with_average()
     assert history == pytest.approx(expected_history, abs=1e-6)
-    assert ("skips forward from step 12" in caplog.text) == (interrupt_at > 12)
-    torch.testing.assert_close(average, expected_average, rtol=0, atol=1e-6 if interrupt_at == 12 else 1e-3)
+    torch.testing.assert_close(average, expected_average, rtol=0, atol=1e-6)
 
 
 def fit(model: nn.Module, batches: Any, epochs: range = range(2)) -> None:

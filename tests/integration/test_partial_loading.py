@@ -191,7 +191,7 @@ def test_loading_counts_toward_computed_passes(run: Any, monkeypatch: pytest.Mon
     dataset, splitters = Numbers(), []
     clock = SimpleNamespace(perf_counter=lambda: 100.0 * dataset.loads.sum().item())
     monkeypatch.setattr("loscar._attach.loading.batch_loading.time", clock)
-    monkeypatch.setattr(TrainingStats, "read_busy_s", lambda stats: clock.perf_counter() - stats.idle_s)
+    monkeypatch.setattr(TrainingStats, "read_busy_s", lambda _: clock.perf_counter())
     train(run, epochs(DataLoader(dataset, BATCH_SIZE)), lambda *_: splitters.append(run.loop.splitter))
     timer = splitters[0].tell(lambda work: work.timer)
     assert timer.computed.mean_s > 100 > 10 * timer.skipped.mean_s

@@ -53,13 +53,14 @@ def describe_paused_run(run_dir: Path) -> list[str]:
     for path in run_dir.rglob("*"):
         name = re.sub(r"(?<=-)(before-)?[0-9a-f]+\b", "N", path.relative_to(run_dir).as_posix())
         if path.suffix == ".pt":
-            parts.add(f"{name}: {[type(part).__name__ for part in torch.load(path)]}")
+            value = torch.load(path)
+            parts.add(f"{name}: {[*value] if isinstance(value, dict) else [type(part).__name__ for part in value]}")
         elif path.suffix == ".safetensors":
             with safe_open(path, "numpy") as file:
                 parts.add(f"{name}: {sorted({*file.keys(), *file.metadata()} - {'residual'})}")
         elif path.name == "used-files.jsonl":
             parts |= {f"{name}: {entry}" for entry in re.findall(r'.*"(?:train|epoch-0)\..*', path.read_text())}
         # The other files depend on the timing, or are only for the user.
-        elif not re.search(r"^logs|report\.html|/(alive|stopped)-", name):
+        elif not re.search(r"^logs|report\.html|/(alive-|stopped-|files/)", name):
             parts.add(name)
     return sorted(parts)

@@ -8,6 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 EPOCHS, PAUSE_STEP = 4, 25
+SNAPSHOT_INTERVAL_S = 4
 
 torch.manual_seed(0)
 features = torch.randn(160, 8)
@@ -23,7 +24,10 @@ if __name__ == "__main__":
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-            while scheduler.last_epoch == PAUSE_STEP and os.path.exists(os.path.expanduser("~/pause")):
+            pauses = os.path.exists(os.path.expanduser("~/pause"))
+            if pauses and scheduler.last_epoch == PAUSE_STEP - 1:
+                time.sleep(SNAPSHOT_INTERVAL_S)  # The next step then saves a snapshot.
+            while pauses and scheduler.last_epoch == PAUSE_STEP:
                 print("waiting", flush=True)
                 time.sleep(1)
         torch.save(model.state_dict(), f"epoch-{epoch}.pt")

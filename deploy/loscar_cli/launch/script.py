@@ -52,6 +52,7 @@ from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.processes import forward_signal, start_command, to_exit_status
 from loscar_core.system.signals import ShutdownSignalHandler
+from loscar_core.system.spare_directory import SpareDirectory
 from loscar_proto.migration.directories import migrate_directory
 from loscar_proto.rpc.address import LAUNCH_DIR
 
@@ -322,6 +323,7 @@ class ScriptWorkers:
     def _remove_finished_state(self) -> None:
         """Delete what a restart of the main worker's script would have needed."""
         for marker in find_modification_times(self._state_root, f"state-*/{script_report.OBSOLETE_STATE_FILE}"):
+            SpareDirectory(marker.parent).clear()
             shutil.rmtree(marker.parent, ignore_errors=True)
         with suppress(OSError):
             self._pending_file.unlink()

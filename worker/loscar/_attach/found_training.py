@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from loscar._attach.loops.own_checkpoint import digest_optimizer_state
 from loscar._attach.model_discovery import find_model, has_stepped, is_in_open_session, trainable_parameters
-from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
+from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position, has_trained_alone
 from loscar._attach.unfreezing import find_followed
 from loscar._hooks.heap import live_instances
 from loscar._hooks.optimizer import parameters_of
@@ -53,6 +53,7 @@ class FoundTraining:
             optimizer.param_groups[0].setdefault(POSITION_KEY, position)
         self.state_checksum = digest_optimizer_state(optimizer) if has_stepped(optimizer) else ""
         self.has_own_checkpoint = bool(self.state_checksum) or POSITION_KEY in optimizer.param_groups[0]
+        self._may_repeat_steps = has_trained_alone()
         self._checkpoint: list[tuple[torch.Tensor, torch.Tensor]] = []  # Each tensor, and a copy of its values.
         self._optimizer_copies: list[tuple[torch.Tensor, torch.Tensor]] = []  # Each copy, and its parameter.
 
@@ -80,14 +81,14 @@ class FoundTraining:
 
     def _record_weights(self, model: torch.nn.Module) -> None:
         """Record what depends on the current weights, which joining replaces by the global model."""
-        if self.has_own_checkpoint:
+        if self.has_own_checkpoint or self._may_repeat_steps:
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()]
             self._checkpoint = [(tensor, local_values(tensor).detach().to("cpu", copy=True)) for tensor in tensors]
-        else:
+        if not self.has_own_checkpoint:
             self._optimizer_copies = [pair for owner in self.optimizers for pair in find_exact_copies(owner).items()]
 
     def restore_checkpoint(self, worker: Worker) -> None:
-        """Give the model the weights back that the script had loaded."""
+        """Give the model the weights back that it had before joining."""
         for tensor, values in self._checkpoint:
             local_values(tensor).data.copy_(values)
         worker.flat_model.shadow_weights.reset_to_model(worker.flat_model.storages)

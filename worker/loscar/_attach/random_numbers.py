@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
-from itertools import count
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from operator import itemgetter
 from typing import Any, TypeVar
 
@@ -16,9 +16,13 @@ from torch import Tensor
 from torch.utils import checkpoint
 
 from loscar._hooks.generators import find_apple_generator, take_spare_normal
+from loscar._hooks.tensors import pytree
 from loscar._torch.cuda_graphs import refuse_capture
 
 T = TypeVar("T")
+
+NUM_KEPT_EPOCHS = 8
+"""A loop is unlikely to read from more loaders at once."""
 
 _spare_generators: list[np.random.MT19937] = []
 
@@ -79,6 +83,12 @@ def _exchange_state(generator: torch.Generator, state: Tensor | torch.Generator)
     return previous
 
 
+def _write_torch_states(generators: Iterable[torch.Generator], states: Iterable[Tensor]) -> None:
+    for generator, state in zip(generators, states, strict=False):
+        with suppress(RuntimeError):  # The state may belong to another kind of device.
+            generator.set_state(state)
+
+
 class _OwnTorchStates:
     """A reentrant context that exchanges the states of PyTorch's global generators for states of its own."""
 
@@ -96,6 +106,11 @@ class _OwnTorchStates:
     def states(self) -> list[Tensor]:
         """The states that the global generators do not have at the moment."""
         return [state if isinstance(state, Tensor) else state.get_state() for state in self._states]
+
+    def write_states(self, states: list[Tensor]) -> None:
+        """Set `states`, as far as they fit this machine's devices."""
+        with self:
+            _write_torch_states(self._generators, states)
 
     def _swap(self) -> None:
         self._states = list(map(_exchange_state, self._generators, self._states))
@@ -130,7 +145,7 @@ class OwnRandomNumbers:
     def __init__(self, stream: int, device: torch.device) -> None:
         torch_seed, python_seed, numpy_seed = np.random.SeedSequence([torch.initial_seed(), stream]).generate_state(3)
         self.torch_only = _OwnTorchStates(int(torch_seed), device)
-        self._python_seeds = count(int(python_seed) << 64)  # Seeding is faster than saving and loading a state.
+        self._python_seed = int(python_seed) << 64  # Seeding is faster than saving and loading a state.
         self._numpy_generator = np.random.MT19937(int(numpy_seed))
         self._script_states: Any = None
         self._depth = 0
@@ -139,7 +154,8 @@ class OwnRandomNumbers:
         self.torch_only.__enter__()
         if not self._depth:
             self._script_states = random.getstate(), _exchange_numpy_generator(self._numpy_generator)
-            random.seed(next(self._python_seeds))
+            random.seed(self._python_seed)
+            self._python_seed += 1
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:
@@ -150,6 +166,15 @@ class OwnRandomNumbers:
             random.setstate(python_state)
             _restore_numpy_generator(*numpy_state)
 
+    def read_state(self) -> tuple[Any, ...]:
+        """Return the argument of `write_state`. Call both outside of the context."""
+        return str(self._python_seed), self._numpy_generator.state, self.torch_only.states
+
+    def write_state(self, state: tuple[Any, ...]) -> None:
+        python_seed, self._numpy_generator.state, torch_states = state
+        self._python_seed = int(python_seed)
+        self.torch_only.write_states(torch_states)
+
 
 def unless_checkpointed(
     generators: AbstractContextManager[None], site: Iterable[tuple[str, int]]
@@ -158,13 +183,54 @@ def unless_checkpointed(
     return nullcontext() if checkpoint.__file__ in map(itemgetter(0), site) else generators
 
 
+def _list_torch_generators() -> list[torch.Generator]:
+    return [torch.default_generator, *torch.cuda.default_generators]
+
+
+def read_generators() -> tuple[Any, ...]:
+    """Return the states of the global generators of Python, NumPy and PyTorch."""
+    return random.getstate(), np.random.get_state(legacy=False), [g.get_state() for g in _list_torch_generators()]
+
+
+def write_generators(states: tuple[Any, ...]) -> None:
+    """Give the global generators the states that `read_generators` has returned."""
+    python_state, numpy_state, torch_states = states
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)
+    _write_torch_states(_list_torch_generators(), torch_states)
+
+
+def to_data(states: Any) -> Any:
+    """Return the states of generators without NumPy's arrays, which `torch.load` would reject."""
+    return pytree.tree_map_only(np.ndarray, np.ndarray.tolist, states)
+
+
 def record_generators() -> Callable[[], object]:
-    """Return a function that gives the global generators of Python, NumPy and PyTorch their current states back."""
-    python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    """Return a function that gives the global generators on the CPU their current states back."""
+    python_state, numpy_state, torch_states = read_generators()
+    return partial(write_generators, (python_state, numpy_state, torch_states[:1]))
 
-    def rewind() -> None:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-        torch.set_rng_state(torch_state)
 
-    return rewind
+class EpochStarts:
+    """The states of the global generators with which the loaders have shuffled their latest epochs.
+
+    A script that skips forward may leave out an evaluation, or sample a text of another length, which would otherwise
+    change the order of its batches.
+
+    Attributes:
+        states: The results of `read_generators`, by the step and the length of the dataset.
+        expected: The states of an earlier process, which the same epochs receive.
+    """
+
+    def __init__(self) -> None:
+        self.states: dict[str, Any] = {}
+        self.expected: dict[str, Any] = {}
+
+    def on_epoch(self, step: int, dataset_size: int) -> None:
+        key = f"{step}:{dataset_size}"
+        if key not in self.states:
+            if key in self.expected:
+                write_generators(self.expected[key])
+            self.states[key] = read_generators()
+            if len(self.states) > NUM_KEPT_EPOCHS:
+                del self.states[next(iter(self.states))]

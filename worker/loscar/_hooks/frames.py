@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import inspect
 import os
 import sys
 from collections import ChainMap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from operator import itemgetter
 from pathlib import Path
 from types import FrameType
@@ -82,3 +83,14 @@ def read_variables(frame: FrameType) -> ChainMap[str, Any]:
     if is_snapshot and sys.getrefcount(snapshot) <= 3:  # Otherwise the script holds the result of `locals()`.
         snapshot.clear()
     return ChainMap(variables, frame.f_globals)
+
+
+def write_variables(frame: FrameType, values: Mapping[str, Any]) -> None:
+    """Assign local variables of a running function."""
+    variables = frame.f_locals
+    for name, value in values.items():
+        variables[name] = value
+    if sys.version_info < (3, 13):  # Later versions write through (PEP 667).
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        del variables
+        read_variables(frame)

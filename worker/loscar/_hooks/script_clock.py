@@ -52,6 +52,11 @@ class ScriptClock(threading.local):
         self.paused = _Switch(self._times, is_paused=True)
         self.running = _Switch(self._times, is_paused=False)
 
+    @property
+    def is_nested(self) -> bool:
+        """Whether the caller runs within one of LOSCAR's hooks, as the script's model and its loaders do."""
+        return len(self._times.pauses) > 1
+
     def read(self) -> float:
         """Return the seconds since an arbitrary moment, without the pauses."""
         return self._times.offset_s + (0.0 if self._times.pauses[-1] else time.perf_counter())

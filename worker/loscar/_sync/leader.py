@@ -7,7 +7,9 @@ facts of their own with `Group.gather`, such as whether their weights are finite
 from __future__ import annotations
 
 import logging
+import math
 import os
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -63,6 +65,8 @@ class LeaderSnapshot(NamedTuple):
     catch_up_step: int = -1
     rate_decisions: RateDecisions | None = None
     possible_work: tuple[TickRange, ...] = ()
+    is_snapshot_due: bool = False
+    is_leaving: bool = False
 
     def may_compute(self, step: int) -> bool:
         first, end = step * TICKS_PER_STEP, (step + 1) * TICKS_PER_STEP
@@ -83,6 +87,7 @@ class Leader:
         constraints: Finds the parameters that the loop keeps editing.
         lender: Shows a site's script the global model.
         needs_final_model: Whether the script goes on after the run, so that it must fail without the final model.
+        snapshot_due_s: The `time.perf_counter()` from which the script's state should be saved.
     """
 
     def __init__(
@@ -100,6 +105,7 @@ class Leader:
         self.constraints = ConstraintObserver(model, is_step_skipped, self.reporter.on_constraints)
         self.lender = ModelLender(servers, self.synchronizer, self.constraints)
         self.needs_final_model = True
+        self.snapshot_due_s = math.inf
         self._edits = EditObserver(model, self.reporter.on_edit, is_step_skipped)
         self._gradients = GradientExchange(model, servers)
         self._splitter: WorkSplitter | None = None
@@ -160,6 +166,15 @@ class Leader:
         """The main worker's learning rates, or None if it is not there to choose them."""
         return self.splitter.rate_decisions
 
+    @property
+    def is_snapshot_due(self) -> bool:
+        return time.perf_counter() >= self.snapshot_due_s
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the loop trains its last micro-batches after a signal."""
+        return self.splitter.handover.has_begun
+
     def may_compute(self, step: int) -> bool:
         """Return whether a micro-batch of the step that is about to begin is this worker's, or is not assigned yet."""
         return self.splitter.may_compute(step)
@@ -168,7 +183,8 @@ class Leader:
         facts = self.status, self.finished, self.steps, self.round, self.progress, self.is_main, self.has_peers
         if self._splitter is None:
             return LeaderSnapshot(*facts)
-        return LeaderSnapshot(*facts, self.catch_up_step, self.rate_decisions, self._splitter.list_possible_work())
+        work = self.catch_up_step, self.rate_decisions, self._splitter.list_possible_work()
+        return LeaderSnapshot(*facts, *work, self.is_snapshot_due, self.is_leaving)
 
     # --- Decisions, which all processes make with `Group.ask` -----------------------------------------------
 
@@ -286,6 +302,27 @@ class Leader:
         """Begin the script's next micro-batch. This may have to wait for the server."""
         return self.splitter.plan_pass(batch, is_save_due=is_save_due)
 
+    def repeat_pass(self, batch: MicroBatch) -> None:
+        self.splitter.repeat_pass(batch)
+
+    def end_repetition(self) -> None:
+        """Give the model its final values, if the run has finished while the script repeated its steps."""
+        if (final := self.servers.final_model()) is not None:
+            self._model.restore(*final)
+
+    def count_trained_steps(self) -> int:
+        return self.splitter.num_trained_steps
+
+    def wait_until_checked(self) -> None:
+        self.splitter.wait_until_checked()
+
+    def plan_snapshot(self, step: int) -> SavePlan:
+        self.snapshot_due_s = math.inf
+        return SavePlan(step, self.splitter.checkpoint_step)
+
+    def announce_signal(self) -> None:
+        """Do nothing. Each decision tells all processes the first one's `Group.received_signal`."""
+
     def find_current_step(self) -> int:
         """Return the number of the script's steps before the one whose passes have just ended."""
         return self.splitter.num_begun_steps - 1
@@ -323,6 +360,9 @@ class Leader:
     @property
     def has_merges(self) -> bool:
         return self._is_paused() or any(sync.has_work for sync in self.servers.model_syncs)
+
+    def schedule_snapshot(self, due_s: float) -> None:
+        self.snapshot_due_s = due_s
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
         for connection, address in zip(self.servers.connections, addresses, strict=True):

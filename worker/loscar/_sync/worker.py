@@ -59,6 +59,7 @@ class Worker:
         last_saves: Without split work, the files that the script has saved since its latest step.
         exits_on_finish: Whether a step at the end of the run closes the worker and raises `RunFinishedExit`.
         total_steps: An estimate of the steps that this process takes in a run without split work, or 0.
+        is_suspended: Whether the model is behind the run's, so that its steps are neither counted nor sent.
         is_in_block: Whether a `with` block will close the worker.
     """
 
@@ -76,6 +77,7 @@ class Worker:
         self.last_saves = LastSaves()
         self.exits_on_finish = False
         self.total_steps = 0
+        self.is_suspended = False
         self.is_in_block = False
         self._batches = BatchFingerprinter(lambda: self.steps)
         self._pid = os.getpid()
@@ -141,7 +143,7 @@ class Worker:
     @property
     def can_drain(self) -> bool:
         """Whether a script that ends early can still send its training. Its ranks must have stopped together."""
-        return self.group.can_ask and not self.finished and self.group.stops_together
+        return self.group.can_ask and not (self.finished or self.is_suspended) and self.group.stops_together
 
     @property
     def can_replay(self) -> bool:
@@ -188,6 +190,14 @@ class Worker:
         self.step_counter.on_optimizer_step(optimizer)  # It calls `_count_step`.
         self.group.tell(Leader.after_step, optimizer)
 
+    def set_suspended(self, *, is_suspended: bool) -> None:
+        """Set `is_suspended` in all processes. After a finished run, the model gets its final values."""
+        if is_suspended != self.is_suspended:
+            self.is_suspended = is_suspended
+            self._merge_check.forget_merges()
+            if not is_suspended and self.group.can_ask:
+                self.group.ask("the end of the repeated steps", Leader.end_repetition)
+
     def expect_steps(self, total_steps: int) -> None:
         """Set `total_steps`, by which the server paces the sites. In a run that splits work, this has no effect."""
         if not self.status.splits_work:
@@ -216,7 +226,7 @@ class Worker:
 
         # Another worker has computed this step, so it does not count here. The rounds must go on nevertheless.
         if self.step_counter.is_step_skipped:
-            if not self.finished and group.may_have_merges:
+            if not (self.finished or self.is_suspended) and group.may_have_merges:
                 with self._checking_merges(self.steps):
                     group.ask("a skipped step", Leader.record_skipped_step)
             return

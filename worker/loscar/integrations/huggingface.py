@@ -231,7 +231,12 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         if self._role is Role.TRAINS_ONLY:
             _mute(trainer)
             state.best_model_checkpoint = None  # A resumed trainer would load it at its end, and delete the others.
-        elif (results := self._load_results()) is not None:
+        else:
+            self._load_results()
+            self._restore_results(state)
+
+    def _restore_results(self, state: TrainerState) -> None:
+        if (results := self._pop_results()) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
 
@@ -240,7 +245,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         worker = self._run.worker
         assert worker is not None
         num_missed = 0 if worker.finished else worker.read_run_steps() // sync_interval
-        if not num_missed:
+        continuation = self._run.stage.continuation
+        if not num_missed or (continuation is not None and continuation.is_restart):
             return
         if self._role is Role.EQUAL and trainer.ref_model is not None and not worker.flat_model.is_sharded:
             make_up_reference_updates(trainer, num_missed)  # Its penalty would pull the run back to the initial model.
@@ -250,8 +256,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
                 "sync_ref_model has changed the reference model before this machine has joined"
             ).with_hint(f"start all machines before step {sync_interval} of a run, as with --min-workers")
         log.warning(
-            "the reference model of sync_ref_model begins as the initial model again, because neither TRL nor the "
-            "run saves it. Its penalty therefore differs from that of an uninterrupted training "
+            "the reference model of sync_ref_model begins as the initial model again, because no saved state has "
+            "it. Its penalty therefore differs from that of an uninterrupted training "
             "(docs/libraries.md#resuming-a-trainer)"
         )
 
@@ -270,6 +276,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._take_role_if_joined(args, state)
+        self._restore_results(state)
         if self._must_stop(state.global_step):  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"

@@ -301,6 +301,8 @@ class BatchLoading:
         first_pass = self._count_passes() - loader.num_yielded
         requests = deque([_Request()] * (loader.num_requested - loader.num_yielded))
         first_step = loop.position.steps_taken if (loop := self._get_loop()) else 0
+        if loop is not None and torch.is_grad_enabled() and not loader.num_requested:
+            loop.epoch_starts.on_epoch(first_step, len(dataset))
         is_standard = loader.is_standard and loader.forms_batches
         may_be_random = type(dataset) not in (Tensor, TensorDataset) or loader.collate is not default_collate
         epoch = self._epochs[loader.iterator] = _Epoch(

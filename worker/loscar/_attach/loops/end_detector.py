@@ -33,6 +33,9 @@ class EndDetector(ModelUseWatcher):
 
     Args:
         is_own_use: Returns whether LOSCAR and not the script is using the model.
+
+    Attributes:
+        restart: Guards a script that skips forward.
     """
 
     def __init__(
@@ -53,8 +56,8 @@ class EndDetector(ModelUseWatcher):
         self._acts_alone = setup.worker.group.acts_alone
         self._estimated_steps = 0
         self._awaits_backward = False  # Whether a pass has only called the model. The loop may leave out its batch.
-        self._restart = RestartState(setup.worker, splitter, position, setup.optimizer)
-        self._restart.watch(setup.patches)
+        self.restart = RestartState(setup.worker, splitter, position, setup.optimizer)
+        self.restart.watch(setup.patches)
         self.watch(setup.patches)
 
     @property
@@ -140,7 +143,7 @@ class EndDetector(ModelUseWatcher):
         self.set_between_passes(is_between=False)
         if not is_fast:
             self.loops.record_step()
-        self._restart.on_step(self.loops.may_stop_early)
+        self.restart.on_step(self.loops.may_stop_early)
         if is_audited and self._splitter.is_active:
             self._worker.group.tell(self._report_length)
 
@@ -160,7 +163,7 @@ class EndDetector(ModelUseWatcher):
     def check_end(self) -> None:
         """Raise ConfigError if the loop must not end the run here."""
         if not self._script.asks_if_catching_up:
-            self._restart.check_end()
+            self.restart.check_end()
 
     def _report_length(self, leader: Leader) -> None:
         work = leader.servers.stats.work

@@ -20,17 +20,18 @@ from torch.optim import Optimizer
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.call_record import CallRecord
+from loscar._attach.loops.discarded_evaluations import DiscardedEvaluations
 from loscar._attach.loops.end_detector import EndDetector
 from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.plateau_schedule import PlateauSchedule
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.random_numbers import OwnRandomNumbers
+from loscar._attach.random_numbers import EpochStarts, OwnRandomNumbers
 from loscar._attach.splitting.local_state import LocalState
 from loscar._attach.splitting.splitter import Splitter
 from loscar._hooks.frames import CallSite
 from loscar._hooks.script_clock import script_clock
-from loscar._sync.splitting.batch_fingerprint import MicroBatch, has_tensors
+from loscar._sync.splitting.batch_fingerprint import MicroBatch, digest_indices, has_tensors
 from loscar._sync.splitting.work_splitting import ASK_REMEDY, cannot_split_error
 from loscar._sync.worker import Worker
 from loscar_core.project import file_watcher
@@ -84,6 +85,8 @@ class Loop:
         has_run_model: Whether the model may have changed its buffers since the stage last reset this attribute.
         has_ended: Whether `end` has been called.
         random_numbers: The generators for code that only some machines run.
+        epoch_starts: The script's generators at the beginning of its latest epochs.
+        evaluations: Answers the model's calls in the evaluations that a snapshot will replace.
         remedy: What the user should change if the loop is refused because its passes depend on each other.
         skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
         plateau: Shares the decisions of schedulers that follow the evaluations, or None unless work is split.
@@ -102,6 +105,8 @@ class Loop:
         self.has_run_model = True
         self.has_ended = False
         self.random_numbers = OwnRandomNumbers(1 + worker.status.slot, worker.flat_model.parameters[0].device)
+        self.epoch_starts = EpochStarts()
+        self.evaluations = DiscardedEvaluations()
         self.skipping_cost = SkippingCost()
         self.plateau: PlateauSchedule | None = None
         self.end_detector: EndDetector | None = None
@@ -109,6 +114,7 @@ class Loop:
         self._optimizer = setup.optimizer
         self._batches = setup.batches
         self._splitter = setup.splitter
+        self._latest_indices: object = None
         self._has_shared_passes = False
         self._has_to_restore_files = setup.splitter is not None
         self._device_random_state = _read_random_state(worker)
@@ -167,9 +173,23 @@ class Loop:
 
     def will_skip(self, distance: int) -> bool:
         """Return whether the batch of a pass is expected to be unused. The next pass has the `distance` 0."""
+        if self._splitter is not None and self.position.locate(max(0, distance))[0] in self._splitter.repeated_steps:
+            return False
         if (splitter := self.splitter) is None:
             return True
         return distance >= 0 and not splitter.needs_batch(*self.position.locate(distance), distance)
+
+    def digest_latest_batch(self) -> int:
+        """Return a hash of the indices of the latest pass's samples, or 0 if they are unknown."""
+        return 0 if self._latest_indices is None else digest_indices(self._latest_indices)
+
+    def after_restore(self) -> None:
+        """Record that the script has received the state that it had at this step before a restart."""
+        self.evaluations.close()
+        if self.plateau is not None:
+            self.plateau.after_restore()
+        if self.end_detector is not None:
+            self.end_detector.restart.forget_skipping()
 
     def refuse(self, reason: str, remedy: str = "") -> None:
         """Raise ConfigError, unless the run has finished so that nothing can go wrong anymore."""
@@ -191,7 +211,12 @@ class Loop:
             if splitter is not None and not position.index:
                 self.call_record.begin_step(position.step, splitter.may_compute)
             batch = self._describe_batch(inputs, num_samples)
-            position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
+            if self._splitter is not None and self._splitter.begin_repetition(position.step):
+                position.count_pass(1.0)
+                if splitter is not None:
+                    splitter.repeat_pass(batch)
+            else:
+                position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
             self._update_files()
             if splitter is not None and self.plateau is not None and self.plateau.is_used:
                 self.plateau.on_pass()
@@ -205,6 +230,7 @@ class Loop:
         # get no further batch, so it does not wait for one.
         num_computed = position.num_passes - position.num_skipped
         is_timed = position.num_skipped >= MIN_SKIPPED_PASSES and num_computed >= MIN_COMPUTED_PASSES
+        is_timed &= splitter is not None and splitter.exact_step is None
         if splitter is not None and is_timed and (position.weight or self.skipping_cost.forward):
             splitter.tell(lambda work: self.skipping_cost.report_once(work.timer))
         return position.weight
@@ -214,7 +240,7 @@ class Loop:
         if (watcher := file_watcher.watcher) is None:
             return
         watcher.script_step = self.position.step + 1
-        if self._has_to_restore_files and not self.is_behind:
+        if self._has_to_restore_files and not (self.is_behind or self.worker.is_suspended):
             self._has_to_restore_files = False
             with watcher.paused():
                 restore_skipped_files(watcher.record)
@@ -222,6 +248,7 @@ class Loop:
     def _describe_batch(self, inputs: object, num_samples: int) -> MicroBatch:
         """Describe the next pass for the comparison with other machines, and forget the batch that was loaded."""
         position, (loaded, samples) = self.position, self._batches.take()
+        self._latest_indices = samples and samples.indices
         if position.num_passes < NUM_FIRST_STEPS:
             self._has_device_noise |= self._device_random_state != _read_random_state(self.worker)
         if self._has_device_noise:
@@ -292,6 +319,14 @@ class Loop:
         """Prepare for the end of the script's training, which may follow any step."""
         if self.end_detector is not None:
             self.end_detector.after_step()
+
+    def view_state(self) -> dict[str, object]:
+        """Return the parts of the script's state that its variables do not show."""
+        return {}
+
+    def list_machinery(self) -> list[object]:
+        """Return the objects that belong to this process, and not to the script's state."""
+        return []
 
     def before_end(self) -> None:
         """Complete the last pass, before the model receives its final values."""

@@ -103,7 +103,8 @@ class PlateauSchedule:
 
     def after_restore(self) -> None:
         """Publish the rates that a restarted main worker has just loaded with its optimizer."""
-        if self.is_used and self._splitter.is_main:
+        self._common_rates.clear()
+        if self.is_used and self._splitter.is_main and self._splitter.is_active:
             self._publish(self._schedulers)
 
     def _publish(self, changed: Iterable[int]) -> None:

@@ -40,8 +40,8 @@ class RestartState:
         self._skipped_until = 0
         self._may_stop_by_mistake = False
 
-    def watch(self, patches: Patches) -> None:
-        """Say if the script has to skip forward, and label its checkpoints until `patches` is closed."""
+    def announce_skipping(self) -> None:
+        """Say if the script has to skip forward without getting its variables back."""
         first_step = self._splitter.settings.first_step
         if self._splitter.is_behind(first_step + 1):
             if self._splitter.is_main or self._files.created_at is not None:
@@ -49,6 +49,8 @@ class RestartState:
             else:
                 log.info("catching up: the script skips the steps that the run has already trained", extra=KEY_FACT)
 
+    def watch(self, patches: Patches) -> None:
+        """Label the script's checkpoints until `patches` is closed."""
         for writer in MODEL_WRITERS:
             patches.wrap(writer, self._on_write)
         patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
@@ -83,6 +85,10 @@ class RestartState:
             self._skipped_until = step + 1
         is_recent = step - self._skipped_until < self._skipped_until - self._splitter.settings.first_step
         self._may_stop_by_mistake = is_recent and may_stop_early()
+
+    def forget_skipping(self) -> None:
+        self._skipped_until = 0
+        self._may_stop_by_mistake = False
 
     def check_end(self) -> None:
         """Raise ConfigError or warn if the main worker's loop may have ended because of its skipped steps."""

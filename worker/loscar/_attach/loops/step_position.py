@@ -43,6 +43,11 @@ class StepPosition:
         return self.step if self.read_step is None else self.read_step()
 
     @property
+    def num_updates(self) -> int:
+        """Number of steps whose optimizer has stepped. A trainer counts such a step only later."""
+        return self.step + (self.read_step is not None and self.index > 0 and not self.num_pending)
+
+    @property
     def total_passes(self) -> int:
         """Number of training passes, including those before joining."""
         return self.num_early_passes + self.num_passes

@@ -105,8 +105,7 @@ class ScriptProcess:
         self._rank_timer.daemon = True
         self._step_patches = Patches()
         self._json_formatter = self._configure_log()
-        if "LOCAL_RANK" in os.environ:
-            call_in_forked_children(_shield_loader_process)
+        call_in_forked_children(_shield_loader_process)
         watch_weight_files(Patches())
         self._is_further_training = TrainingRecord.precedes_this_process(self._report_dir)
         if self._is_further_training:
@@ -343,14 +342,24 @@ class ScriptProcess:
             self._step_patches.close()
             log.info("%s, so this machine runs this one alone", FURTHER_TRAINING, extra=KEY_FACT)
         elif self._block.worker is not None:
-            self._stop_ranks_together(self._block.worker.group)
+            continuation = self._block.stage.continuation
+            if continuation is None or not continuation.patience_s:
+                self._stop_ranks_together(self._block.worker.group)
 
     def after_step(self, _: object) -> None:
-        if not self._block.stage.is_updating:
-            self._departure.after_step()
+        """Act on a signal that has waited for this step."""
+        self._departure.after_step(self._block.stage)
+        worker, continuation = self._block.worker, self._block.stage.continuation
+        if worker is None or worker.group.stops_together or continuation is None or not continuation.can_save:
+            return
+        if worker.group.view.is_leaving:  # The run stands still at this step, so the ranks must not begin the next.
+            worker.group.ask("a pause", Leader.announce_signal)
+        if worker.group.stop_signal is not None:
+            continuation.save()
+            self._stop_ranks_together(worker.group)
 
     def _stop_ranks_together(self, ranks: Group) -> None:
-        """Act on the first rank's signal before an optimizer step, which all ranks reach in the same state."""
+        """Act on the first rank's signal at an optimizer step, which all ranks reach in the same state."""
         if ranks.stop_signal is not None and not self._block.stage.is_updating:
             self._step_patches.close()
             self._rank_timer.cancel()
@@ -361,7 +370,7 @@ class ScriptProcess:
 
 
 def _shield_loader_process() -> None:
-    """Take a loader's process out of the group that torchrun signals, because its rank needs further batches."""
+    """Take a loader's process out of the group that is signaled, because a pause needs further batches."""
     if is_called_from(torch.utils.data.dataloader.__name__) and sys.platform != "win32":  # noqa: TID251
         os.setpgrp()
 

@@ -10,6 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from operator import attrgetter
 from statistics import mode
 from typing import Any, NamedTuple
@@ -129,6 +130,9 @@ class ReplayedLoop(Loop):
                 is_usual = self.call_record.is_fast and site in self._sites_before_step
                 if not (is_usual and self._replay.is_training_call(module, site)):
                     detector.on_read()
+            if self.evaluations.is_active and not self._context.is_suspended:
+                compute = partial(self._replay.call_module, module, call, site, args, kwargs)
+                return self.evaluations.call(module, (args, kwargs), compute)
             return self._replay.call_module(module, call, site, args, kwargs)
 
     # --- Passes ---------------------------------------------------------------------------------------------

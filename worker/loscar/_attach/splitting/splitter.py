@@ -52,6 +52,9 @@ class Splitter:
         owns_next_step: Whether this worker computes at least a whole step after the current pass.
         is_last_pass: Whether the ranks have agreed that no pass follows the current one.
         has_ended: Whether the script's loop has ended.
+        repeated_steps: The steps that this worker computes outside of the run, which has trained them already.
+        exact_step: The step from which a restarted script has the state of an uninterrupted one, or None.
+        saves_optimizers: Whether this object saves the optimizers, because no snapshots include them.
     """
 
     def __init__(
@@ -71,6 +74,9 @@ class Splitter:
         self.owns_next_step = False
         self.is_last_pass = False
         self.has_ended = False
+        self.repeated_steps = range(0)
+        self.exact_step: int | None = None
+        self.saves_optimizers = True
         self._updated: WeakSet[Optimizer] = WeakSet()
         self._norm_layers = [ref(m) for m in worker.flat_model.module.modules() if isinstance(m, NormBase)]
         self._scaled_statistics = ExitStack()
@@ -97,7 +103,7 @@ class Splitter:
 
     def is_behind(self, step: int) -> bool:
         """Return whether the run has trained at least `step` steps before this loop has caught up with it."""
-        return not self.has_ended and step < self._group.view.catch_up_step
+        return not self.has_ended and self.exact_step is None and step < self._group.view.catch_up_step
 
     def may_compute(self, step: int) -> bool:
         return self._group.view.may_compute(step)
@@ -122,6 +128,11 @@ class Splitter:
         self._scale_statistics(1)
         self._group.tell(lambda leader: leader.splitter.on_update(applies=applies))
 
+    def begin_repetition(self, step: int) -> bool:
+        """Return whether a pass of `step` is repeated. The worker takes no part in the run while it repeats steps."""
+        self._worker.set_suspended(is_suspended=step in self.repeated_steps)
+        return self._worker.is_suspended
+
     def wait_for_device(self) -> None:
         """Let the device finish its work. An audited step does so before each pass, and before and after its update."""
         if not self._is_on_cpu:
@@ -140,6 +151,9 @@ class Splitter:
     def try_advance_run(self) -> bool:
         return self._group.ask("a start from its own checkpoint", Leader.try_advance_run)
 
+    def repeat_pass(self, batch: MicroBatch) -> None:
+        self._group.ask(f"pass {batch.index} of the repeated step {batch.step}", Leader.repeat_pass, batch)
+
     def record_first_step(self, step: int, per_step: int) -> bool:
         return self._group.ask(f"a first step of {per_step} passes", Leader.record_first_step, step, per_step)
 
@@ -151,13 +165,15 @@ class Splitter:
         """
         if batch.is_audited:
             self.wait_for_device()
-        is_save_due = time.perf_counter() >= self.local_state.save_due_s
+        is_save_due = self.saves_optimizers and time.perf_counter() >= self.local_state.save_due_s
         description = f"pass {batch.index} of step {batch.step}"
         plan = self._group.ask(description, Leader.plan_pass, batch, is_save_due=is_save_due)
         self.owns_next_step, self.is_last_pass = plan.owns_next_step, plan.is_last
         self._scale_statistics(plan.stride)
         if plan.save is not None:
-            duration_s = self.local_state.save_optimizers(plan.save)
+            started_s = time.perf_counter()
+            self.local_state.save_optimizers(plan.save)
+            self.local_state.schedule_save(duration_s := time.perf_counter() - started_s)
             self.tell(lambda splitter: splitter.timer.record_saving(duration_s))
         if plan.ends_loop:
             self._wait_for_end()
@@ -168,6 +184,10 @@ class Splitter:
         if optimizer in self._updated:
             return False
         self._updated.add(optimizer)
+        if self.exact_step is not None:
+            self.local_state.adopt(optimizer)
+            self.tell(lambda splitter: splitter.optimizers.add(optimizer, has_state=True))
+            return False
         step = self._group.ask("the first update", Leader.find_current_step)
         self.local_state.restore_optimizer(optimizer, step, self.settings.first_step)
         self.tell(lambda splitter: splitter.optimizers.add(optimizer, has_state=has_stepped(optimizer)))
@@ -179,11 +199,13 @@ class Splitter:
 
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back, and save the optimizers."""
-        if (save := self._group.ask("an early end", Leader.interrupt_loop)) is not None:
+        save = self._group.ask("an early end", Leader.interrupt_loop)
+        if save is not None and save.step not in self.local_state.list_snapshots():
             self.local_state.save_optimizers(save)
 
     def finish(self) -> None:
         """End the script's loop."""
+        self._worker.set_suspended(is_suspended=False)
         self._wait_for_end()
         self.has_ended = True
 

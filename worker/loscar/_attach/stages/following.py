@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -41,7 +42,7 @@ class _SkippedStepError(Exception):
     """Leaves an optimizer's `step` after its closure, before the parameters change."""
 
 
-def _has_own_cause(error: Exception) -> bool:
+def has_own_cause(error: Exception) -> bool:
     """Return whether an error is about the machine, or the script has raised it on purpose."""
     if isinstance(error, MACHINE_ERRORS) or MACHINE_ERROR_TEXT.search(str(error)):
         return True
@@ -51,6 +52,12 @@ def _has_own_cause(error: Exception) -> bool:
     while entry.tb_next is not None:
         entry = entry.tb_next
     return is_at_raise(entry) and not is_library_code(entry.tb_frame.f_code)
+
+
+def add_note(error: BaseException, note: str) -> None:
+    if note not in getattr(error, "__notes__", ()):
+        with suppress(AttributeError):
+            error.__notes__ = [*getattr(error, "__notes__", ()), note]  # type: ignore[attr-defined]
 
 
 def _scale_losses(tensors: Any, factor: float) -> Any:
@@ -83,6 +90,7 @@ class Following(Joined, ABC):
         self._has_new_parameters = False
         self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._finished: list[ref[Optimizer]] = []  # The optimizers that have completed the latest update.
+        self._num_usual_updates = sys.maxsize  # Their number in the update before it.
         self._passes_at_update = -1
         hooks.confine_to_thread()
         self._patch_update_rule(optimizer)
@@ -112,9 +120,8 @@ class Following(Joined, ABC):
         note = self.loop.skip_note
         if not (self.loop.may_fail_from_skipping and isinstance(error, Exception)):
             return
-        if not _has_own_cause(error) and note not in getattr(error, "__notes__", ()):
-            with suppress(AttributeError):
-                error.__notes__ = [*getattr(error, "__notes__", ()), note]  # type: ignore[attr-defined]
+        if not has_own_cause(error):
+            add_note(error, note)
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
@@ -224,13 +231,15 @@ class Following(Joined, ABC):
         self._hooks.count_step()
         self._optimizers.add(optimizer)
         if self._passes_at_update != loop.position.num_passes:
+            self._num_usual_updates = len(self._finished) or sys.maxsize
             self._finished = []
             self._passes_at_update = loop.position.num_passes
         with script_clock.paused:
             applies = self.on_step(optimizer, undo)
         # After the end of the run, the session still has to undo what a forward pass did to the buffers.
         was_idle = not loop.has_run_model and worker.group.acts_alone
-        worker.step_counter.is_step_skipped = not applies and (was_idle or loop.splitter is not None)
+        is_omitted = not applies and (was_idle or loop.splitter is not None)
+        worker.step_counter.is_step_skipped = is_omitted or worker.is_suspended
         loop.has_run_model = False
         return applies
 
@@ -240,15 +249,20 @@ class Following(Joined, ABC):
         if isinstance(optimizer, Optimizer) and self._trains_model(optimizer):
             self.loop.call_record.follow_step(optimizer)
             self._begin_step(optimizer, None)
-            self._complete_step(optimizer)
+            self._complete_step(optimizer, has_overflowed=True)
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._training.frozen_writes.after_step()
         if not self._is_in_step and self._trains_model(optimizer):
             self._complete_step(optimizer)
 
-    def _complete_step(self, optimizer: Optimizer) -> None:
+    def after_update(self, num_stepped: int, *, is_complete: bool) -> None:
+        """React to the end of an optimizer's step. `Continuation` documents the arguments."""
+
+    def _complete_step(self, optimizer: Optimizer, *, has_overflowed: bool = False) -> None:
         self._finished.append(ref(optimizer))
+        if not has_overflowed:
+            self.after_update(len(self._finished), is_complete=len(self._finished) >= self._num_usual_updates)
         if self.loop.call_record.is_audited and (splitter := self.loop.splitter) is not None:
             splitter.wait_for_device()
         if self._worker.group.acts_alone or not self.is_updating:  # Ranks may end the run there.

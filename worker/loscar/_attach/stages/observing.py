@@ -224,6 +224,8 @@ class Observing(Stage):
         if found.has_own_checkpoint and sharing.splitter.is_active and sharing.splitter.try_advance_run():
             log.info("continuing from the script's own checkpoint, because the server has no later one", extra=KEY_FACT)
             found.restore_checkpoint(worker)
+        elif sharing.continuation is not None and sharing.continuation.has_own_weights:
+            found.restore_checkpoint(worker)
         found.update_optimizer_copies()
         return worker
 

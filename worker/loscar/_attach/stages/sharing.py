@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import MutableMapping
 from contextlib import ExitStack, nullcontext
+from typing import Any
 
 import torch
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -19,9 +21,10 @@ from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.own_checkpoint import describe_loaded_state, find_first_step
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.replay.replayed_loop import ReplayedLoop
+from loscar._attach.restarts.continuation import Continuation
 from loscar._attach.splitting.script_settings import describe_script
 from loscar._attach.splitting.splitter import Splitter
-from loscar._attach.stages.following import STEP_IN_BACKWARD, Following
+from loscar._attach.stages.following import STEP_IN_BACKWARD, Following, add_note, has_own_cause
 from loscar._attach.stages.joined import Training
 from loscar._attach.stages.training_hooks import TrainingHooks
 from loscar._hooks.heap import live_instances
@@ -31,6 +34,7 @@ from loscar._sync.splitting.work_splitting import ASK_REMEDY, LoopSettings, Work
 from loscar._sync.worker import Worker
 from loscar._torch.shadow_weights import is_schedule_free, unwrap_optimizer
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.project import file_watcher
 from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
@@ -101,10 +105,27 @@ class Sharing(Following):
         self._num_omitted_steps = first_step.num_omitted_steps
         self._applies_update = False
         self._num_steps_after_end = 0
+        self.splitter.local_state.register(optimizer)
+        if self.splitter.is_main and file_watcher.watcher is not None:
+            self.splitter.saves_optimizers = False
+            self.continuation = Continuation(loop, self.splitter, file_watcher.watcher, hooks.patches)
+        if loop.end_detector is not None and (self.continuation is None or not self.continuation.is_skipping):
+            loop.end_detector.restart.announce_skipping()
 
     def should_compute(self, batch: object) -> bool:
         self._refuse_new_parameters(self._worker.step_counter.optimizer)  # Such a loop may skip its optimizer steps.
         return self.loop.should_compute(batch)
+
+    def prepare_scaler(self, scaler: GradScaler, optimizer: Any) -> None:
+        super().prepare_scaler(scaler, optimizer)
+        # The scale has grown in the skipped steps. An overflow would omit the step at whose end the state is restored.
+        if self._worker.is_suspended and self.continuation is not None and self.continuation.is_skipping:
+            unwrap_optimizer(optimizer).zero_grad(set_to_none=False)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        if self.continuation is not None:
+            self.continuation.before_step()
+        super().before_step(optimizer)
 
     def on_step(self, optimizer: Optimizer, undo: ExitStack | None) -> bool:
         """Decide about a step after its passes, and scale it.
@@ -121,17 +142,23 @@ class Sharing(Following):
 
             # Without a new pass, this is a further optimizer of the same step, which follows the first one's decision.
             if position.is_first_step or position.num_pending:
-                self._applies_update = self._decide_update() if splitter.is_active else self._skip_late_step()
+                if self._worker.is_suspended:
+                    self._applies_update = self._decide_repeated_update()
+                else:
+                    self._applies_update = self._decide_update() if splitter.is_active else self._skip_late_step()
             elif loop.unknown_sites and position.num_passes and not self._applies_update:
                 loop.refuse("it trains on a batch that the run has not assigned", "train all batches in the same way")
             self._count_update()
 
-        if self._applies_update and splitter.is_active and undo is not None:
+        if self.continuation is not None:
+            self.continuation.before_update()
+        if self._applies_update and (splitter.is_active or self._worker.is_suspended) and undo is not None:
             if not type(optimizer).__module__.startswith("torch.optim."):
                 undo.enter_context(loop.random_numbers)  # Other libraries' update rules may round stochastically.
             if splitter.restore_optimizer(optimizer) and loop.plateau is not None:
                 loop.plateau.after_restore()
-            splitter.scale_update(optimizer, undo)
+            if not self._worker.is_suspended:
+                splitter.scale_update(optimizer, undo)
         return self._applies_update
 
     def _decide_update(self) -> bool:
@@ -147,6 +174,22 @@ class Sharing(Following):
             record.count_computed_step()
         return applies
 
+    def _decide_repeated_update(self) -> bool:
+        if self.loop.position.is_first_step and self.splitter.is_active:
+            self._decide_update()
+        return self.continuation is not None and self.continuation.has_own_weights
+
+    def after_update(self, num_stepped: int, *, is_complete: bool) -> None:
+        if self.continuation is not None:
+            self.continuation.after_update(num_stepped, is_complete=is_complete)
+
+    def explain(self, error: BaseException | None) -> None:
+        super().explain(error)
+        if self.continuation is None or not isinstance(error, Exception) or has_own_cause(error):
+            return
+        if (note := self.continuation.on_failure()) is not None:
+            add_note(error, note)
+
     def _skip_late_step(self) -> bool:
         if not self.loop.is_behind:
             self._num_steps_after_end += 1
@@ -156,6 +199,8 @@ class Sharing(Following):
 
     def finish(self) -> None:
         worker, splitter, detector = self._worker, self.splitter, self.loop.end_detector
+        if self.continuation is not None:
+            self.continuation.check_end()
         with nullcontext() if detector is None else detector.ending():
             if splitter.is_active:
                 self.loop.before_end()

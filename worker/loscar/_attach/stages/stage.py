@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.loop_setup import Script
+from loscar._attach.restarts.continuation import Continuation
 from loscar._hooks.patches import Patches
 
 
@@ -39,9 +40,11 @@ class Stage:
     Attributes:
         has_ended: Whether the script has reached the end of the training with which it joined.
         loop: Follows the script's passes, or None if nothing is skipped.
+        continuation: Saves and restores the script's state, or None unless this is the main worker.
     """
 
     loop: Loop | None = None
+    continuation: Continuation | None = None
 
     def __init__(self, *, has_ended: bool = False) -> None:
         self.has_ended = has_ended

@@ -17,9 +17,16 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from loscar._attach.splitting.local_state import state_root
 from loscar._attach.stages.sharing import repeated_training_error
 from loscar._attach.trainers.lightning_logs import LightningLogs
-from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
+from loscar._attach.trainers.trackers import (
+    disable_wandb,
+    mute_lightning,
+    record_versions,
+    reuse_versions,
+    scratch_directory,
+)
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import LightningLoop, has_epoch_hook
 from loscar._attach.unfreezing import UNFREEZING_DOCS
@@ -74,6 +81,8 @@ class LightningHooks(TrainerIntegration):
             if Path(path).suffix and "://" not in path and not Path(path).exists():
                 kwargs["ckpt_path"] = None  # This worker has saved none, so it skips forward instead.
         elif self._role is not Role.EQUAL:
+            if self._is_continued:
+                reuse_versions(trainer.loggers, state_root())
             with self._own_random_numbers():  # MLflow draws the name of its run from Python's generator.
                 for logger in trainer.loggers:
                     getattr(logger, "run_id", None)
@@ -144,8 +153,10 @@ class LightningHooks(TrainerIntegration):
             return
 
         # The run splits work, so logged numbers must not include the micro-batches that this worker skips.
-        if self._run.loop is not None:
-            self._logs = LightningLogs(trainer, self._patches, self._run.loop)
+        if isinstance(loop := self._run.loop, LightningLoop):
+            self._logs = loop.logs
+        elif loop is not None:
+            self._logs = LightningLogs(trainer, self._patches, loop)
         for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
             self._patches.wrap(LOG_METRICS, partial(self._log_metrics, trainer), cls)
         if self._ignores_results(trainer.global_step + 1):
@@ -159,11 +170,17 @@ class LightningHooks(TrainerIntegration):
 
         # The main worker evaluates. After a restart, its callbacks continue from their earlier results.
         self._extra_validation = ExtraValidation.ONCE if has_epoch_hook(trainer) else ExtraValidation.NEVER
-        for monitor, state in zip(_monitors(trainer), self._load_results() or (), strict=False):
+        self._load_results()
+        self._restore_monitors(trainer)
+        self._is_batch_quiet = super()._is_quiet(trainer.global_step)
+        if self._run.stage.continuation is not None and self._run.loop and self._run.loop.local_state:
+            record_versions(trainer.loggers, self._run.loop.local_state.directory)
+
+    def _restore_monitors(self, trainer: Any) -> None:
+        for monitor, state in zip(_monitors(trainer), self._pop_results() or (), strict=False):
             if "dirpath" in state:  # In the logger's next directory, it would forget its best checkpoints.
                 monitor.dirpath = state["dirpath"]
             monitor.load_state_dict(state)
-        self._is_batch_quiet = super()._is_quiet(trainer.global_step)
 
     def _log_metrics(self, trainer: Any, log_metrics: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not self._ignores_results(trainer.global_step):
@@ -175,6 +192,7 @@ class LightningHooks(TrainerIntegration):
             return call(trainer, name, *args, **kwargs)
         if name == "on_train_batch_end":
             self._take_role_if_joined(trainer)
+            self._restore_monitors(trainer)
             self._is_batch_quiet = super()._is_quiet(trainer.global_step)
             trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
         if not self._ignores_results(trainer.global_step):

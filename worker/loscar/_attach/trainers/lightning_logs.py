@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from loscar._attach.loops.loop import Loop
+from loscar._attach.restarts.inventory import View
 from loscar._hooks.patches import Patches
 from loscar._hooks.tensors import disable_dynamo
 from loscar._hooks.trainers import COLLECT_RESULTS, LOG_RESULT
@@ -38,7 +39,7 @@ def _is_total(result: Any) -> bool:
     return any(cls.__name__ in TOTAL_METRICS for cls in type(result.value).__mro__)
 
 
-class LightningLogs:
+class LightningLogs(View):
     """Corrects the training logs of `trainer`, whose passes `loop` skips, until `patches` is closed."""
 
     def __init__(self, trainer: Any, patches: Patches, loop: Loop) -> None:
@@ -57,6 +58,17 @@ class LightningLogs:
     @property
     def _is_gradient_inexact(self) -> bool:
         return self._loop.position.num_reweighted > self._num_reweighted_before_step
+
+    def read(self) -> list[Any]:
+        has_skipped = self._loop.position.num_skipped > self._num_skipped
+        epochs = self._last_shared_epoch, self._last_resumed_epoch
+        return [*epochs, self._is_entry_overdue, self._is_gradient_inexact, has_skipped, sorted(self._measured)]
+
+    def write(self, state: list[Any]) -> None:
+        self._last_shared_epoch, self._last_resumed_epoch, self._is_entry_overdue, is_inexact, has_skipped = state[:-1]
+        self._measured = set(state[-1])
+        self._num_reweighted_before_step = self._loop.position.num_reweighted - is_inexact
+        self._num_skipped = self._loop.position.num_skipped - has_skipped
 
     @disable_dynamo
     def _log(self, log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:

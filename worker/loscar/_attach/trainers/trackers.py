@@ -5,13 +5,16 @@ The script was written for one machine, so it may use its trackers anywhere. The
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import nullcontext
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext, suppress
 from functools import cache
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -19,10 +22,14 @@ import wrapt
 
 from loscar._hooks.patches import Patches
 from loscar._hooks.trainers import DUMMY_EXPERIMENT, IS_FIRST_PROCESS
+from loscar_core.system.atomic_files import write_json
+from loscar_core.system.file_search import find_modification_times
 
 log = logging.getLogger("loscar.worker")
 
 LOGGER_MODULES = "lightning.fabric.loggers.logger", "lightning_fabric.loggers.logger"
+
+VERSIONS_FILE = "logger-versions.json"
 
 
 @cache
@@ -87,3 +94,20 @@ class _NullExperiment(nullcontext[None]):
         if name.startswith("__"):  # Copying and pickling search for optional methods.
             raise AttributeError(name)
         return self
+
+
+def record_versions(loggers: Sequence[Any], state_directory: Path) -> None:
+    """Record the numbers of the directories that Lightning's loggers have chosen."""
+    versions = [logger.version if hasattr(logger, "_get_next_version") else None for logger in loggers]
+    with suppress(OSError):
+        write_json(state_directory / VERSIONS_FILE, versions)
+
+
+def reuse_versions(loggers: Sequence[Any], state_root: Path) -> None:
+    """Let the loggers of a restarted script continue in their directories, whose files they will get back."""
+    if files := find_modification_times(state_root, f"state-*/{VERSIONS_FILE}"):
+        versions = json.loads(max(files, key=files.__getitem__).read_bytes())
+        for logger, version in zip(loggers, versions, strict=False):
+            if version is not None and hasattr(logger, "_get_next_version"):
+                logger._version = version
+        warnings.filterwarnings("ignore", "(Checkpoint|Experiment logs) directory .* exists and is not empty")

@@ -19,6 +19,7 @@ from loscar._attach.attach import AttachContext, attached_blocks, watch_training
 from loscar._attach.loops.loop import LoopStart
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
+from loscar._attach.splitting.local_state import TRAINER_RESULTS
 from loscar._hooks.patches import Patches
 from loscar._join import preview_join
 from loscar._sync.leader import Leader
@@ -70,6 +71,8 @@ class TrainerIntegration:
         self._awaits_role = False
         self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
+        self._results: Any = None  # Its record of that, until the trainer has received it.
+        self._is_continued = False  # Whether the run has trained before this process.
         watch_trainings()
 
     @property
@@ -113,6 +116,7 @@ class TrainerIntegration:
         name, status = preview_join({"servers": block.servers, **options})
         if status is None or not status.config["split_work"]:
             return
+        self._is_continued = status.round > 0 or status.phase == "recovering"
         self._accumulation_factor = int(status.config.get("accumulation_factor", 1))
         if self._role is Role.TRAINS_ONLY:
             return
@@ -199,15 +203,21 @@ class TrainerIntegration:
         self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, start)
         self._is_in_run = self._awaits_role = True
 
-    def _load_results(self) -> Any:
-        """Return what an earlier process has saved if the trainer has to skip forward, or else None."""
-        loop, saved = self._run.loop, None
-        if loop is not None and loop.is_behind:
+    def _load_results(self) -> None:
+        """Read the record of an earlier process's evaluations, unless a snapshot has them or they are repeated."""
+        loop, continuation, saved = self._run.loop, self._run.stage.continuation, None
+        is_needed = continuation is None or not continuation.is_restart or continuation.lacks_results
+        if loop is not None and loop.is_behind and is_needed:
             assert loop.local_state is not None
-            saved = loop.worker.group.ask(
-                "the trainer's results", Leader.load_trainer_results, partial(loop.local_state.load, "trainer")
-            )
-        self._evaluated_until, results = saved or (0, None)
+            load = partial(loop.local_state.load, TRAINER_RESULTS)
+            saved = loop.worker.group.ask("the trainer's results", Leader.load_trainer_results, load)
+        self._evaluated_until, self._results = saved or (0, None)
+
+    def _pop_results(self) -> Any:
+        """Return the loaded record once, as soon as no older snapshot can replace it, and otherwise None."""
+        if (continuation := self._run.stage.continuation) is not None and continuation.is_skipping:
+            return None
+        results, self._results = self._results, None
         return results
 
     def _save_results(self, step: int, results: object) -> None:
@@ -218,7 +228,7 @@ class TrainerIntegration:
             return
         assert worker is not None
         if worker.group.is_leader:
-            splitter.local_state.save("trainer", (step, results))
+            splitter.local_state.save(TRAINER_RESULTS, lambda: (step, results))
 
     def _is_quiet(self, step: int) -> bool:
         """Return whether the trainer must not evaluate, save or log, because the model does not belong to `step`."""
@@ -230,14 +240,15 @@ class TrainerIntegration:
 
     def _must_stop(self, step: int) -> bool:
         """Return whether the run has finished before the trainer."""
-        return self._training_session is not None and self._training_session.finished and not self._is_quiet(step)
+        session = self._training_session
+        return session is not None and session.finished and not (self._is_quiet(step) or session._worker.is_suspended)
 
     def _load_global_model(self) -> bool:
         """Load the global model until its scope is closed, and return False if the local model stays instead."""
         session = self._training_session
         # With split work, the local model is the global one plus this worker's latest steps on the same data. It is
         # never older, whereas the global model stands still whenever a round waits for a slow or sleeping worker.
-        if session is None or self._run.splitter is not None:
+        if session is None or self._run.splitter is not None or session._worker.is_suspended:
             return False
         # Schedule-free optimizers derive the evaluated weights from their own copy.
         if session._worker.group.acts_alone and session._worker.flat_model.shadow_weights.tensors:

@@ -24,6 +24,8 @@ from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.splitter import Splitter
 from loscar._attach.trainers.carried_state import CarriedState, find_loss
+from loscar._attach.trainers.lightning_logs import LightningLogs
+from loscar._attach.trainers.trainer_state import Attributes, list_machinery, view_lightning, view_transformers
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._hooks.autograd import release_saved_tensors
 from loscar._hooks.tensors import pytree
@@ -220,6 +222,12 @@ class TransformersLoop(_TrainerLoop):
                 return torch.as_tensor(count).sum().clamp(min=1) / total
         return 1 / getattr(trainer, "current_gradient_accumulation_steps", self._per_step)
 
+    def view_state(self) -> dict[str, object]:
+        return {**view_transformers(self._trainer), "logs": self.logs}
+
+    def list_machinery(self) -> list[object]:
+        return list_machinery(self._trainer, self._trainer.callback_handler.callbacks)
+
     def after_step(self) -> None:
         if self.steps_taken + 1 >= int(self._trainer.state.max_steps):
             self._script.end_loop()
@@ -242,6 +250,7 @@ class LightningLoop(_TrainerLoop):
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
         self._averaged_state: dict[str, Any] | None = None
+        self.logs = LightningLogs(trainer, setup.patches, self)
         setup.patches.wrap(STRATEGY_STEP, self._training_step, trainer.strategy)
 
     @property
@@ -300,6 +309,12 @@ class LightningLoop(_TrainerLoop):
             state = self._trainer.lightning_module.state_dict()
             self._averaged_state = pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(state))
         yield
+
+    def view_state(self) -> dict[str, object]:
+        return {**view_lightning(self._trainer), "logs": self.logs, "loop": Attributes(self, ["_own_loss"])}
+
+    def list_machinery(self) -> list[object]:
+        return list_machinery(self._trainer, self._trainer.callbacks)
 
     def after_step(self) -> None:
         trainer = self._trainer

@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from loscar._attach.restarts.inventory import View
+
 MAX_GAP_FRACTION = 0.25
 """The mean loss of a training is unknown if more than this fraction of its micro-batches was skipped in a row."""
 
@@ -55,7 +57,7 @@ class _MeanLoss:
         return float(loss / num_steps)
 
 
-class TransformersLogs:
+class TransformersLogs(View):
     """Follows the passes of one training, and corrects the trainer's logs if they pass through `log`."""
 
     def __init__(self, trainer: Any) -> None:
@@ -68,6 +70,14 @@ class TransformersLogs:
         self._last_scaled_step = 0
         self._counters: set[str] = set()
         self._unknown: set[str] = set()  # Keys that describe the whole training.
+
+    def read(self) -> dict[str, Any]:
+        fields = {name: value for name, value in vars(self).items() if name != "_trainer"}
+        return {name: vars(value) if type(value) is _MeanLoss else value for name, value in fields.items()}
+
+    def write(self, state: dict[str, Any]) -> None:
+        """Set the other fields, after the means have received theirs in place."""
+        vars(self).update({name: value for name, value in state.items() if not isinstance(value, dict)})
 
     def on_skipped_pass(self, *, is_earlier_training: bool) -> None:
         """Record a skipped micro-batch. `is_earlier_training` says that it was trained before this process joined."""

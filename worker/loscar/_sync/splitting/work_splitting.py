@@ -173,13 +173,38 @@ class WorkSplitter:
 
     @property
     def catch_up_step(self) -> int:
-        assignment = self._cursor.assignment
         if self._phase is _Phase.TRAINING and not self._leftovers_end:
             return -1
+        run_step = self.num_trained_steps
+        return run_step + (run_step > 0 and not (self._servers.finished or self._cursor.assignment.loop_end))
+
+    @property
+    def num_trained_steps(self) -> int:
+        """Number of the script's steps that the run has trained, as far as this worker knows."""
+        assignment = self._cursor.assignment
         if assignment.loop_end:
             return ceil_div(assignment.loop_end, TICKS_PER_STEP)
-        run_step = max(assignment.trained_end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
-        return run_step + (run_step > 0 and not self._servers.finished)
+        return max(assignment.trained_end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
+
+    @property
+    def checkpoint_step(self) -> int:
+        return self._cursor.receipt.checkpoint_step
+
+    def repeat_pass(self, batch: MicroBatch) -> None:
+        """Pass a micro-batch that the loop computes outside of the run. The server still compares it with the run's."""
+        self.ignore_pass_duration()
+        self._sync.mailbox.raise_if_failed()
+        self._probe_datasets_once()
+        self._comparison.record(batch)
+        with self._mailbox.condition:
+            self._per_step = min(batch.per_step, MAX_MICRO_BATCHES_PER_STEP)
+            self._mailbox.start_reporting(self._make_report)
+            self._cursor.begin(batch.step, batch.index, self._per_step, is_own=False)
+
+    def wait_until_checked(self) -> None:
+        """Raise ConfigError if the server refuses what the loop has done so far."""
+        with self._mailbox.condition:
+            self._waiter.wait_until_checked()
 
     def list_possible_work(self) -> tuple[TickRange, ...]:
         """Return ranges that include all later ticks that this worker will compute."""

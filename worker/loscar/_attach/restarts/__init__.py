@@ -1,0 +1,1 @@
+"""Saves the state of an unchanged script, and lets a restarted script continue from it."""

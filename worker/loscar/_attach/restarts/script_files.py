@@ -1,0 +1,113 @@
+"""Saves and restores the files of the script in this process, including those that it has open."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+import psutil
+
+from loscar._hooks.heap import live_instances
+from loscar_core.project.earlier_files import find_training_times
+from loscar_core.project.file_watcher import FileWatcher
+from loscar_core.project.saved_files import FileJournal, SavedFiles, read_time
+
+NATIVE_FILE: Any = io.FileIO.__mro__[-2]
+"""The common base of all file objects. `io.IOBase` only has them registered."""
+
+
+class ScriptFiles:
+    """Lets `watcher` record the files that the script writes until `close`. Create it before the script's first step.
+
+    Args:
+        directory: The directory with the run's snapshots.
+        suffix: The end of the names of this process's files there.
+    """
+
+    def __init__(self, watcher: FileWatcher, directory: Path, suffix: str) -> None:
+        self._watcher = watcher
+        self._record = watcher.record
+        self._restored: dict[str, str | None] = {}  # The content of each file, or None if the snapshot lacks it.
+        with watcher.paused():
+            self._journal = watcher.journal = FileJournal(watcher.record.project, directory, suffix)
+            # The script may have begun its logs. Its other files so far are data and settings, which it writes again.
+            for name in (*watcher.appended, *self._flush_open_files(watcher.recent_writes)):
+                self._journal.add(name, appends=name in watcher.appended)
+
+    def close(self) -> None:
+        self._watcher.journal = None
+
+    def _select_open(self, names: Iterable[str]) -> list[str]:
+        with suppress(psutil.Error):
+            # The names may be many, and resolving their links would be slow.
+            paths = [Path(file.path) for file in psutil.Process().open_files()]
+            stems = {path.name for path in paths}
+            candidates = [name for name in list(names) if name.rpartition("/")[2] in stems]
+            return [name for name in candidates if (self._record.project / name).resolve() in paths]
+        return []
+
+    def _flush_open_files(self, candidates: Iterable[str]) -> dict[str, list[IO[Any]]]:
+        """Return the objects through which the script writes to its files, after emptying their buffers."""
+        names = {os.stat(self._record.project / name).st_ino: name for name in self._select_open(candidates)}
+        files = defaultdict(list)
+        for file in live_instances(NATIVE_FILE) if names else ():
+            with suppress(OSError, ValueError, AttributeError):  # It may be closed, or only in memory.
+                if file.writable() and (name := names.get(os.fstat(file.fileno()).st_ino)) is not None:
+                    file.flush()
+                    files[name].append(file)
+        return dict(files)
+
+    def save(self) -> SavedFiles:
+        """Save the files. Raises OSError."""
+        with self._watcher.paused():
+            return self._journal.save(self._flush_open_files(self._journal.writes))
+
+    def keep_only(self, contents: Collection[str]) -> None:
+        with self._watcher.paused():
+            self._journal.keep_only(contents)
+
+    def list_places(self, saved: SavedFiles) -> set[str]:
+        """Return the names of the saved files, and of the directories above them."""
+        return {parent.as_posix() for name in saved["contents"] for parent in (Path(name), *Path(name).parents)}
+
+    def to_name(self, path: str) -> str:
+        return self._record.to_name(path)
+
+    def restore(self, saved: SavedFiles, *, only_logs: bool) -> None:
+        """Put the saved files back, or only those that are open or appended to. Raises OSError."""
+        record, times = self._record, find_training_times(self._record.state_root)
+
+        def is_shared(name: str, size: int) -> bool:
+            with suppress(OSError):
+                found = self._watcher.appended.get(name, ...)
+                status = (record.project / name).stat() if found is ... else found
+                if status is not None and status.st_size != size and status.st_mtime < self._watcher.started_at:
+                    return not any(start <= status.st_mtime <= end for start, end in times)
+            return False
+
+        with self._watcher.paused():
+            open_files = self._flush_open_files(self._journal.writes)
+            names = self._journal.restore(saved, open_files, self._find_backup, is_shared, only_logs=only_logs)
+        self._restored = {name: saved["contents"].get(name) for name in names}
+
+    def drop_backups(self, *, repeats_later_steps: bool) -> None:
+        """Delete the backups that `restore` has made unnecessary.
+
+        Args:
+            repeats_later_steps: Whether the script will write again what it has written since the snapshot.
+        """
+        with self._watcher.paused():
+            for name, content in self._restored.items():
+                with suppress(OSError):
+                    backup = self._find_backup(name)
+                    if repeats_later_steps or (content and backup.stat().st_mtime_ns <= read_time(content)):
+                        backup.unlink()
+        self._restored = {}
+
+    def _find_backup(self, name: str) -> Path:
+        return self._record.find_backup(self._record.resolve(name))
