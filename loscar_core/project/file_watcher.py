@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from importlib.util import source_from_cache
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,7 @@ class FileWatcher:
 
     Args:
         record: The record of the run in which this process trains.
+        report_dir: The directory in which the process reports to its supervisor, if any.
 
     Attributes:
         read_names: The names of the modules and small files that this process has read, in the order of first use.
@@ -52,7 +53,7 @@ class FileWatcher:
         started_at: The `time.time()` at which the watcher was created.
     """
 
-    def __init__(self, record: UsedFiles) -> None:
+    def __init__(self, record: UsedFiles, report_dir: str = "") -> None:
         self.record = record
         self.read_names: dict[str, None] = {}
         self.script_step = 0
@@ -66,7 +67,7 @@ class FileWatcher:
         self._updatable: dict[str, int] = {}  # The modification time of each file that was opened in the mode "r+".
         # With `--output`, the state and the file with the join URL can be anywhere in the project.
         url_file = os.environ.get("LOSCAR_JOIN", "").partition("@")[2]
-        excluded = filter(None, (str(record.state_root), url_file, *_SYSTEM_DIRECTORIES))
+        excluded = filter(None, (str(record.state_root), url_file, report_dir, *_SYSTEM_DIRECTORIES))
         self._excluded = tuple(f"{record.to_name(path)}/" for path in excluded)
 
     def is_nearby(self, name: str) -> bool:
@@ -185,6 +186,11 @@ class FileWatcher:
 
 watcher: FileWatcher | None = None
 """The watcher of this process, or None."""
+
+
+def unwatched() -> AbstractContextManager[None]:
+    """Return a context in which LOSCAR writes its own files, which a restart must not treat as the script's."""
+    return nullcontext() if watcher is None else watcher.paused()
 
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:

@@ -145,7 +145,7 @@ class FileJournal:
         Args:
             open_files: The script's open files by name, whose buffers are empty.
             find_backup: Returns the path of the backup that a file may have received before the script's start.
-            is_shared: Returns whether others have appended to a file, which had the given size in the snapshot.
+            is_shared: Returns whether others have written to a file, which had the given size in the snapshot.
             only_logs: Whether to leave the files alone that are neither open nor appended to.
 
         Raises:
@@ -158,7 +158,7 @@ class FileJournal:
             if only_logs and not (is_open or write.appends):
                 continue
             size = read_size(content) if content else write.size if is_later else None
-            if (write.appends and is_shared(name, size or 0)) or (is_open and name.endswith(COMPRESSED_SUFFIXES)):
+            if is_shared(name, size or 0) or (is_open and name.endswith(COMPRESSED_SUFFIXES)):
                 continue
 
             if content is not None:

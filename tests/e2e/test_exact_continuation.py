@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from loscar_core.errors import ConfigError
 from tests.harness.paths import ROOT
 from tests.harness.processes.commands import Process, Processes
 from tests.harness.scripts.stateful import FEATURES, choose_parts, write_script
-from tests.harness.scripts.stateful.runtime import EPOCH_STEPS
+from tests.harness.scripts.stateful.runtime import EPOCH_STEPS, VALIDATION
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -126,3 +127,49 @@ def test_ranks_continue_exactly(script: str, kind: str, processes: Processes, tm
         pytest.importorskip(script)
     stops = ["step:10:SIGINT", "step:23:error"]
     assert_continues_exactly(processes, tmp_path, read_script(script), stops, (*TORCHRUN, kind))
+
+
+LOOP = """
+from tests.harness.scripts.stateful.runtime import *
+model = make_model()
+optimizer = torch.optim.AdamW(model.parameters(), 0.03)
+{setup}
+for step in range(60):
+    reach("step", step)
+    optimizer.zero_grad()
+    loss = nn.functional.cross_entropy(model(INPUTS), LABELS)
+    {update}
+torch.save(model.state_dict(), "model.pt")
+"""
+
+
+@pytest.mark.slow
+def test_scale_that_has_grown_in_the_skipped_steps_does_not_omit_the_step_of_the_snapshot(
+    processes: Processes, tmp_path: Path
+) -> None:
+    setup = 'scaler = torch.amp.GradScaler("cpu", init_scale=2.0**100, growth_interval=2)'
+    update = "scaler.scale(loss * 2.0**20).backward(); scaler.step(optimizer); scaler.update()"
+    assert_continues_exactly(processes, tmp_path, LOOP.format(setup=setup, update=update), ["step:45:SIGINT"])
+
+
+@pytest.mark.slow
+def test_variable_that_cannot_be_restored_is_named(processes: Processes, tmp_path: Path) -> None:
+    update = "loss.backward(); optimizer.step(); kept = torch.eye(2).to_sparse() if is_first_start else None"
+    source = LOOP.format(setup="kept, is_first_start = None, os.path.islink('stop')", update=update)
+    project = Project(processes, tmp_path / "project", source, ["train.py"])
+    project.launch("step:20:SIGINT")
+    refused = project.launch()
+    assert refused.wait() == ConfigError.exit_code, refused.err
+    assert "the variable `kept` of train.py cannot be restored" in refused.err
+    assert "--init-from" in refused.err
+    assert not (project.directory / "model.pt").exists()
+
+
+@pytest.mark.slow
+def test_skipping_computes_one_evaluation_batch_of_each_shape(processes: Processes, tmp_path: Path) -> None:
+    setup = "model[0].register_forward_hook(lambda module, *_: None if module.training else print('evaluated'))"
+    update = "loss.backward(); optimizer.step(); print(evaluate(model).item(), file=open('log', 'a'))"
+    project = Project(processes, tmp_path / "project", LOOP.format(setup=setup, update=update), ["train.py"])
+    project.launch("step:49:SIGINT")
+    assert project.launch().out.count("evaluated") == 1 + 11 * len(VALIDATION)
+    assert len(set((project.directory / "log").read_text().split())) == 60

@@ -37,6 +37,7 @@ for number, inputs in enumerate(torch.utils.data.DataLoader(torch.randn(16 * PER
         with Path("trained").open("a") as file:
             file.writelines(f"{each}\n" for each in computed)
         computed.clear()
+        scaler.unscale_(optimizer)  # Loops that clip their gradients call this also if the scaler is disabled.
         scaler.step(optimizer)
         scaler.update()
         optimizer.zero_grad()

@@ -61,8 +61,8 @@ def should_compute(batch: object = None) -> bool:
 def is_catching_up() -> bool:
     """Return whether this script is skipping forward to a run that it has resumed or joined late.
 
-    The model then belongs to a later step than the script's, so the script must not act on its evaluations. The
-    trainers of Transformers and Lightning need no such call. Without a run, the result is False.
+    The model then belongs to a later step than the script's, so the script may omit its evaluations, logs and saves.
+    The trainers of Transformers and Lightning need no such call. Without a run, the result is False.
 
     Example:
         >>> for epoch in range(2):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
+from itertools import dropwhile, takewhile
 from types import FrameType
 from typing import Any
 
@@ -12,14 +13,20 @@ import torch
 from torch import Tensor
 
 from loscar._hooks.declarations import Patch
+from loscar._hooks.frames import iter_callers
 from loscar._hooks.patches import Patches
 
 CONVERSIONS = [
     Patch(f"torch:Tensor.{name}", "Records a number, and repeats it after a restart.")
     for name in ("item", "tolist", "numpy", "__bool__", "__float__", "__int__")
 ]
+TO_ARRAY = Patch("torch:Tensor.__array__", "Does the same for a tensor that the script passes to a library of NumPy's.")
 
 Handler = Callable[[FrameType, str, Tensor, Callable[[], Any]], Any]
+
+
+def _is_framework(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in ("torch", "loscar")
 
 
 def watch_conversions(is_watched: Callable[[FrameType], bool], handler: Handler, patches: Patches) -> None:
@@ -37,5 +44,12 @@ def watch_conversions(is_watched: Callable[[FrameType], bool], handler: Handler,
 
         return convert
 
+    def to_array(convert: Callable[..., Any], tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
+        callers = takewhile(lambda frame: not _is_framework(frame), dropwhile(_is_framework, iter_callers()))
+        if (caller := next(filter(is_watched, callers), None)) is None:
+            return convert(tensor, *args, **kwargs)
+        return handler(caller, "numpy", tensor, partial(convert, tensor, *args, **kwargs))
+
+    patches.wrap(TO_ARRAY, to_array)
     for patch in CONVERSIONS:
         patches.assign(patch, watch(getattr(Tensor, patch.name), patch.name))

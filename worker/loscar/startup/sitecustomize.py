@@ -153,7 +153,7 @@ def _watch_files() -> None:
             files = redirected_files.PrivateFiles(project, Path(copy["root"]), copy["shared"], copy["filled_ns"])
             redirected_files.enter(files, copy["temporary_dir"])
             record = redirected_files.FurtherWorkerFiles(files, state_root)
-        start_watching(FileWatcher(record))
+        start_watching(FileWatcher(record, json.loads(os.environ["LOSCAR_ATTACH"])["report_dir"]))
 
 
 def _quote(word: str) -> str:

@@ -15,7 +15,7 @@ CHOICES: dict[str, dict[str, str]] = _TABLES
 SLOTS = "top", "setup", "step", "epoch", "stop", "end"
 
 HEADER = """\
-import collections, copy, csv, dataclasses, json, logging, os, random, shutil
+import collections, copy, csv, dataclasses, io, json, logging, os, random, shutil
 import numpy as np, torch
 from torch import nn
 from tests.harness.scripts.stateful.runtime import *

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
+from loscar_core.project.file_watcher import unwatched
 from loscar_core.project.script_report import FinalModelRecord
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.system.new_files import reserving_new_file
@@ -43,11 +44,15 @@ class FinalModelWriter:
         final = servers.final_model()
         error = ""
         try:
-            self._path = _save(servers.flat_model, final, self._path, self._directory)
+            with unwatched():
+                self._path = _save(servers.flat_model, final, self._path, self._directory)
         except OSError as first_error:
             error = f"{self._path or self._directory} cannot be written: {first_error.strerror or first_error}"
             self._path = None
-            with suppress(OSError):  # A temporary directory is a poor place for a model, but better than none.
+            with (
+                suppress(OSError),
+                unwatched(),
+            ):  # A temporary directory is a poor place for a model, but better than none.
                 self._path = _save(servers.flat_model, final, None, Path(tempfile.gettempdir()))
         self._written = self._file_version()
         record = FinalModelRecord(

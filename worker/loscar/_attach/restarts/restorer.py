@@ -142,7 +142,7 @@ class Restorer:
                 return self._make_array(place, record, live if is_same_class else None)
             case Kind.PATH | Kind.ARRAY | Kind.WEIGHTS | Kind.OPAQUE if live_record == record:
                 return live
-            case Kind.PATH if record.cls in self._classes:
+            case Kind.PATH if issubclass(self._classes.get(record.cls, object), PurePath):
                 return self._classes[record.cls](record.data)
             case Kind.WEIGHTS if record.data is not None:
                 return self._weights[record.data].detach()
@@ -196,7 +196,8 @@ class Restorer:
             items = self._restore_items(place, record)
             if live is not MISSING and _are_identical(live, items):
                 return live
-            return cls._make(items) if hasattr(cls, "_make") else cls(items)
+            base: Any = tuple if issubclass(cls, tuple) else frozenset
+            return cls(items) if cls is torch.Size or hasattr(cls, "n_fields") else base.__new__(cls, items)
 
         value = self._values[place] = self._create(place, record, cls) if live is MISSING else live
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import os
-from collections import defaultdict
+from collections import ChainMap, defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +15,7 @@ import psutil
 from loscar._hooks.heap import live_instances
 from loscar_core.project.earlier_files import find_training_times
 from loscar_core.project.file_watcher import FileWatcher
-from loscar_core.project.saved_files import FileJournal, SavedFiles, read_time
+from loscar_core.project.saved_files import FileJournal, SavedFiles, read_status, read_time
 
 NATIVE_FILE: Any = io.FileIO.__mro__[-2]
 """The common base of all file objects. `io.IOBase` only has them registered."""
@@ -35,6 +35,8 @@ class ScriptFiles:
         self._restored: dict[str, str | None] = {}  # The content of each file, or None if the snapshot lacks it.
         with watcher.paused():
             self._journal = watcher.journal = FileJournal(watcher.record.project, directory, suffix)
+            # Another program may have changed a file outside of the project while the run was paused.
+            self._found = {name: read_status(Path(name)) for name in self._journal.writes if os.path.isabs(name)}
             # The script may have begun its logs. Its other files so far are data and settings, which it writes again.
             for name in (*watcher.appended, *self._flush_open_files(watcher.recent_writes)):
                 self._journal.add(name, appends=name in watcher.appended)
@@ -83,12 +85,13 @@ class ScriptFiles:
         record, times = self._record, find_training_times(self._record.state_root)
 
         def is_shared(name: str, size: int) -> bool:
-            with suppress(OSError):
-                found = self._watcher.appended.get(name, ...)
-                status = (record.project / name).stat() if found is ... else found
-                if status is not None and status.st_size != size and status.st_mtime < self._watcher.started_at:
-                    return not any(start <= status.st_mtime <= end for start, end in times)
-            return False
+            found = ChainMap(self._watcher.appended, self._found)
+            if name not in found and not self._journal.writes[name].appends:
+                return False
+            status = found[name] if name in found else read_status(record.project / name)
+            if status is None or status.st_size == size or status.st_mtime >= self._watcher.started_at:
+                return False
+            return not any(start <= status.st_mtime <= end for start, end in times)
 
         with self._watcher.paused():
             open_files = self._flush_open_files(self._journal.writes)

@@ -34,6 +34,7 @@ from loscar._torch.indexing import find_stride
 from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.errors import UnreadableFileError
 from loscar_core.project.earlier_files import record_training_start
+from loscar_core.project.file_watcher import unwatched
 from loscar_core.project.script_report import (
     OBSOLETE_STATE_FILE,
     OUTPUT_DIRS_FILE,
@@ -106,7 +107,7 @@ def _read(path: Path) -> Any:
 
 
 def _write(value: object, path: Path) -> None:
-    with open_atomic(path) as file:
+    with unwatched(), open_atomic(path) as file:
         torch.serialization.save(value, file)  # `torch.save` would count as a checkpoint of the script.
 
 

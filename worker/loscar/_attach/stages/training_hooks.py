@@ -74,7 +74,8 @@ class TrainingHooks:
 
     @disable_dynamo
     def _prepare_scaler(self, scaler: GradScaler, optimizer: Any) -> None:
-        self._block.stage.prepare_scaler(scaler, optimizer)
+        if scaler.is_enabled():
+            self._block.stage.prepare_scaler(scaler, optimizer)
 
     def _on_unscale(self, unscale: Callable[..., None], scaler: GradScaler, optimizer: Any) -> None:
         self._prepare_scaler(scaler, optimizer)
@@ -86,8 +87,7 @@ class TrainingHooks:
     ) -> Any:
         """Count the script's step even if the scaler omits the optimizer's step because of an overflow."""
         num_steps = self._num_steps
-        if scaler.is_enabled():
-            self._prepare_scaler(scaler, optimizer)
+        self._prepare_scaler(scaler, optimizer)
         result = step(scaler, optimizer, *args, **kw)
         if num_steps == self._num_steps and not self.patches.is_closed:
             self._after_scaler_step(optimizer)
