@@ -17,7 +17,7 @@ from tests.harness.scripts.stateful.runtime import EPOCH_STEPS, VALIDATION
 
 pytestmark = pytest.mark.timeout(300)
 
-LAUNCH = "launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
+LAUNCH = "launch", "--name", "w", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
 TORCHRUN = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "train.py"
 
 
@@ -173,3 +173,14 @@ def test_skipping_computes_one_evaluation_batch_of_each_shape(processes: Process
     project.launch("step:49:SIGINT")
     assert project.launch().out.count("evaluated") == 1 + 11 * len(VALIDATION)
     assert len(set((project.directory / "log").read_text().split())) == 60
+
+
+@pytest.mark.slow
+def test_snapshot_that_cannot_be_written_is_rescued(processes: Processes, tmp_path: Path) -> None:
+    """A directory with the snapshot's temporary name fails its write, as a full disk does."""
+    obstacle = "os.makedirs(glob.glob('.loscar/run-1/state-*')[0] + '/script-21-w.pt.loscar.part', exist_ok=True)"
+    source = LOOP.format(setup="import glob", update=f"loss.backward(); optimizer.step(); {obstacle}")
+    project = Project(processes, tmp_path / "project", source, ["train.py"])
+    project.launch("step:20:SIGINT")
+    assert not list(project.directory.glob(".loscar/run-1/state-*/script-21-w.pt"))
+    assert "continuing at step 21 with the optimizer's state of step 21" in project.launch().err

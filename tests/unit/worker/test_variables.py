@@ -106,6 +106,12 @@ def test_later_variable_that_cannot_be_restored_is_refused_only_if_it_is_used(re
         restored["lock"].acquire()
 
 
+def test_script_that_cannot_be_examined_starts_but_is_not_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script("class Lazy(dict):\n    def keys(self): raise LookupError\nstate = Lazy()", monkeypatch)
+    with pytest.raises(ConfigError, match="LookupError"):
+        script.save()
+
+
 @pytest.mark.parametrize(
     "record",
     [

@@ -119,7 +119,17 @@ class ScriptVariables:
         self._find_roots = find_roots
         self._list_weights = list_weights
         self._list_excluded = list_excluded
-        self._baseline = self._take_inventory(None)
+        self._first: Inventory | Exception
+        try:
+            self._first = self._take_inventory(None)
+        except Exception as error:  # A script that cannot be examined can still train, without snapshots.
+            self._first = error.with_traceback(None)
+
+    @property
+    def _baseline(self) -> Inventory:
+        if isinstance(self._first, Exception):
+            raise cannot_continue_error(f"its variables cannot be examined: {self._first!r}")
+        return self._first
 
     def _take_inventory(self, baseline: Inventory | None) -> Inventory:
         scopes = {
