@@ -23,6 +23,9 @@ JOURNAL_FILE, SAVED_DIR = "written-files", "files"
 MAX_COPIED_BYTES = 16 << 20
 """A larger file on another file system is not saved. It gets a backup before a restart, if that fits on the disk."""
 
+MAX_MARKER_BYTES = 32
+"""A file of this size from after the snapshot stays. It may tell the script that it has failed here before."""
+
 COMPRESSED_SUFFIXES = ".bz2", ".gz", ".tar", ".tgz", ".xz", ".zip", ".zst"
 """An open file of these kinds keeps its content, to which the state of its writer belongs."""
 
@@ -165,7 +168,8 @@ class FileJournal:
                 if not self._put_back(content, path, find_backup(name), is_open=is_open):
                     continue
             elif size is None and not is_open:
-                if read_status(path) is not None:
+                status = read_status(path)
+                if status is not None and status.st_size > (0 if write.appends else MAX_MARKER_BYTES):
                     path.unlink(missing_ok=True)
                     with suppress(OSError):  # A trainer would take an empty directory for a checkpoint.
                         if path.parent.name.startswith("checkpoint-"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -184,3 +185,13 @@ def test_snapshot_that_cannot_be_written_is_rescued(processes: Processes, tmp_pa
     project.launch("step:20:SIGINT")
     assert not list(project.directory.glob(".loscar/run-1/state-*/script-21-w.pt"))
     assert "continuing at step 21 with the optimizer's state of step 21" in project.launch().err
+
+
+@pytest.mark.slow
+def test_script_that_marks_its_crash_in_a_file_does_not_crash_again(processes: Processes, tmp_path: Path) -> None:
+    crash = "step != 30 or os.path.exists('crashed') or (open('crashed', 'w').close(), os._exit(1))"
+    source = LOOP.format(setup="", update=f"loss.backward(); optimizer.step(); {crash}")
+    project = Project(processes, tmp_path / "project", source, ["train.py"])
+    assert project.launch("step:10:SIGINT").wait() == 128 + signal.SIGINT
+    assert project.launch().wait() == 1
+    assert "model.pt" in project.finish()

@@ -6,20 +6,20 @@ The directory `findings/` shows each behavior without LOSCAR.
 from __future__ import annotations
 
 import json
-import os
-import signal
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
-from tests.harness.processes.commands import Process, Processes, wait_until
+from tests.harness.processes.commands import Process, Processes
 from tests.harness.scripts import resuming_script
 from tests.harness.scripts.resuming_script import EPOCH_STEPS, NUM_EPOCHS
 from tests.harness.scripts.staged_script import NUM_SAMPLES
 
 WAIT_S = 150.0
+ADDRESSES = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3 * WAIT_S)]
 
@@ -27,16 +27,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3 * WAIT_S)]
 def pause_and_continue(
     processes: Processes, directory: Path, trainer: str, *options: str, **arguments: object
 ) -> tuple[Process, Process]:
-    """Launch a script, press Ctrl+C where it waits, and run the same command to its end. Return both commands."""
-    addresses = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
+    """Launch a script that pauses its run, and run the same command to its end. Return both commands."""
     script = sys.executable, resuming_script.__file__, trainer, json.dumps(arguments)
-    first = processes.loscar("launch", *addresses, *options, "--", *script, cwd=directory)
-    wait_until(lambda: (directory / "waiting").exists() or first.popen.poll() is not None, "the script waits", WAIT_S)
-    assert first.popen.poll() is None, first.err
-    os.killpg(first.pid, signal.SIGINT)
+    first = processes.loscar("launch", *ADDRESSES, *options, "--", *script, cwd=directory)
     assert first.wait(WAIT_S) != 0
+    assert (directory / "paused").exists(), first.err
 
-    second = processes.loscar("launch", *addresses, *options, "--", *script, cwd=directory)
+    second = processes.loscar("launch", *ADDRESSES, *options, "--", *script, cwd=directory)
     assert second.wait(WAIT_S) == 0, second.err
     assert [path.name for path in directory.glob(".loscar/run-*")] == ["run-1"]
     return first, second
@@ -104,14 +101,18 @@ def test_stateful_loader_loses_no_epoch(arguments: dict[str, Any], processes: Pr
 
 @pytest.mark.long
 @pytest.mark.parametrize("resumes", [False, True])
-def test_continued_grpo_warns_that_its_reference_model_is_lost(
-    resumes: bool, processes: Processes, tmp_path: Path
-) -> None:
+def test_continued_grpo_gets_its_reference_model_back(resumes: bool, processes: Processes, tmp_path: Path) -> None:
     """With `sync_ref_model`, TRL 1.21.0 returns to the initial reference model when it resumes.
 
     No checkpoint contains the model that `SyncRefModelCallback` (trainer/callbacks.py) updates.
     """
     pytest.importorskip("trl")
-    first, second = pause_and_continue(processes, tmp_path, "grpo", pause_at=6, resumes=resumes)
-    assert "sync_ref_model" not in first.err
-    assert second.err.count("sync_ref_model") == 1
+    whole = tmp_path / "whole"
+    whole.mkdir()
+    (whole / "paused").touch()
+    script = sys.executable, resuming_script.__file__, "grpo", json.dumps({"pause_at": 6, "resumes": False})
+    assert processes.loscar("launch", *ADDRESSES, "--", *script, cwd=whole).wait(WAIT_S) == 0
+
+    _, second = pause_and_continue(processes, tmp_path, "grpo", pause_at=6, resumes=resumes)
+    assert "sync_ref_model" not in second.err
+    torch.testing.assert_close(*(torch.load(path / "reference.pt") for path in (tmp_path, whole)), rtol=0, atol=0)

@@ -74,12 +74,14 @@ def test_shares_and_steps_cover_a_crashed_main_machine_and_one_that_has_left(
     wait_for_account(main, *machines)
     leaver.pause()
     main.crash()
+    earlier = main.read_computed_steps()  # The restart takes this file back to the last snapshot.
     main.allow()
     main.launch("100")
     helper.allow()
     main.process.wait(120)
 
     computed = {machine.directory.name: len(machine.read_computed_steps()) for machine in machines}
+    computed["main"] = len({*earlier, *main.read_computed_steps()})
     shares = {share.name: share.share_fraction for share in read_statuses(main.run_dir)[-1].shares}
     assert shares == pytest.approx({name: count / sum(computed.values()) for name, count in computed.items()}, abs=0.02)
     assert sorted(main.read_summary()["steps"]) == pytest.approx(sorted(computed.values()), abs=10)

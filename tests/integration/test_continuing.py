@@ -66,15 +66,14 @@ def test_continued_script_ends_with_the_model_of_an_uninterrupted_one(kind: str,
     assert status_of(address).micro_batches == {"trained": STEPS, "repeated": 0, "never_trained": 0}
     assert not list(Path().glob(".loscar/state-*"))
     alone = run(None, kind)
-    evaluations = starts[-1:] if kind == "plain" else starts  # A plain loop gets its list back.
-    assert [step for start in evaluations for step in start.evaluated] == alone.evaluated
+    assert starts[-1].evaluated == alone.evaluated
     torch.testing.assert_close(starts[-1].model.state_dict(), alone.model.state_dict())
 
 
 @pytest.mark.parametrize("kind", TRAINERS)
 def test_continued_trainer_remembers_its_best_checkpoint_and_its_patience(kind: str, address: str) -> None:
     """With `save_total_limit`, Transformers 5.23 spares only the checkpoint that its state names as the best."""
-    run(address, kind, best_epoch=4, interrupt_at=6 * EPOCH_STEPS + 2)
+    stop_among_peers(address, kind=kind, best_epoch=4, interrupt_at=6 * EPOCH_STEPS + 2)
     continued = run(address, kind, best_epoch=4)
     assert continued.evaluated == [7 * EPOCH_STEPS]
     assert str(4 * EPOCH_STEPS) in continued.best_file
@@ -150,7 +149,7 @@ def test_lightning_that_resumes_a_checkpoint_shuffles_its_next_epochs_like_worke
 def test_lightning_computes_a_batch_in_each_skipped_epoch_only_for_a_hook(
     has_epoch_hook: bool, expected: list[int], address: str
 ) -> None:
-    run(address, "lightning", interrupt_at=12)
+    stop_among_peers(address, kind="lightning", interrupt_at=12)
     assert run(address, "lightning", has_epoch_hook=has_epoch_hook).computed == [*expected, *range(12, STEPS)]
 
 

@@ -140,7 +140,8 @@ def test_stopped_launch_continues_without_losing_a_step(
     (tmp_path / "proceed").touch()
     second = launch(later_ranks)
     assert second.wait(WAIT_S) == 0, second.err
-    assert count_repeated_samples(tmp_path) == SAMPLES_PER_STEP  # The script computes one step before it joins again.
+    # The script computes one step before it joins again. Its log keeps that one unless it has a snapshot.
+    assert count_repeated_samples(tmp_path) == (0 if later_ranks == 2 else SAMPLES_PER_STEP)
     if later_ranks == 2:
         assert f"continuing at step {num_trained} with the optimizer's state of step {num_trained}" in second.err
     else:

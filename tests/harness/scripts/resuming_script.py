@@ -1,14 +1,15 @@
 """Trainers that may resume from their own checkpoints. Usage: resuming_script.py TRAINER JSON_OF_ARGUMENTS.
 
-In its first start, a script creates the file `waiting` before the step `pause_at`, and waits for Ctrl+C. The numbers of
+In its first start, a script creates the file `paused` before the step `pause_at`, and presses Ctrl+C. The numbers of
 the trained samples are appended to `samples.txt`.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +22,10 @@ EPOCH_STEPS = NUM_SAMPLES // BATCH_SIZE
 
 
 def pause_once(step: int, pause_at: int | None) -> None:
-    marker = Path("waiting")
+    marker = Path("paused")
     if step == pause_at and not marker.exists():
         marker.touch()
-        while True:
-            time.sleep(0.1)
+        os.killpg(0, signal.SIGINT)
 
 
 def train_with_transformers(trainer: Any, pause_at: int | None, *, resumes: bool) -> None:
@@ -97,6 +97,7 @@ def grpo(pause_at: int, *, resumes: bool) -> None:
 
     tokenizer = transformers.ByT5Tokenizer()
     if not Path("initial").exists():  # TRL loads the reference model from a directory.
+        torch.manual_seed(0)
         config = transformers.GPT2Config(vocab_size=len(tokenizer), n_embd=8, n_layer=1, n_head=1)
         transformers.GPT2LMHeadModel(config).save_pretrained("initial")
     settings = {"beta": 0.1, "sync_ref_model": True, "ref_model_sync_steps": 2, "max_completion_length": 2}
@@ -104,6 +105,7 @@ def grpo(pause_at: int, *, resumes: bool) -> None:
     prompts = datasets.Dataset.from_dict({"prompt": list("abcdefghijkl")})
     trainer = trl.GRPOTrainer("initial", reward, arguments, prompts, processing_class=tokenizer)
     train_with_transformers(trainer, pause_at, resumes=resumes)
+    torch.save(trainer.ref_model.state_dict(), "reference.pt")
 
 
 if __name__ == "__main__":

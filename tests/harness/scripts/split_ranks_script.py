@@ -77,13 +77,12 @@ def train(kind: str, variants: list[str]) -> None:
                 (model(samples.to(DEVICE) % NUM_TOKENS) / accumulation).backward()
                 is_paused = "pauses" in variants and epoch > 0 and not Path("proceed").exists()
                 time.sleep(1.0 if is_paused else STEP_S)
+                with open(f"{name}-{RANK}.jsonl", "a") as file:
+                    print(json.dumps([epoch, samples.tolist()]), file=file)
             if ends_step and (is_own or "skips_updates" not in variants):
                 for each in optimizers:
                     each.step()
                     each.zero_grad()
-            if is_own:
-                with open(f"{name}-{RANK}.jsonl", "a") as file:
-                    print(json.dumps([epoch, samples.tolist()]), file=file)
         if "checkpoints" in variants:
             state = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True), epoch=epoch)
             dcp.save(state, checkpoint_id="checkpoint")

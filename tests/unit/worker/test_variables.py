@@ -95,6 +95,13 @@ def test_data_and_unchanged_texts_are_not_saved(monkeypatch: pytest.MonkeyPatch)
     assert len(saved["changes"]) < 1000
 
 
+def test_samples_that_refer_to_their_owner_are_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    setup = "class Owner: pass\nowner = Owner(); owner.step = 0; owner.samples = [[owner, i] for i in range(1000)]"
+    script = Script(setup, monkeypatch)
+    script.run("owner.step += 1")
+    assert len(json.loads(script.save()["changes"])) == 1
+
+
 def test_variable_that_cannot_be_restored_is_named(restart: Restart) -> None:
     with pytest.raises(ConfigError, match=r"the variable `state\['lock'\]` of the module script cannot be restored"):
         restart("state = {}", "state['lock'] = threading.Lock()")

@@ -19,6 +19,7 @@ Array = Tensor | np.ndarray[Any, Any] | np.generic | bytes
 MAX_CHECKED_VALUES, MAX_CHECKED_WEIGHTS = 1 << 24, 1 << 12
 """A checksum covers at most so many evenly spaced values. A parameter needs few, because updates change all of them."""
 
+SUMMED_VALUES = 1 << 16
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -56,9 +57,13 @@ def take_fingerprint(array: Array) -> list[object]:
     # Writes through `.data` or NumPy leave the version alone, and a sample may miss a single changed row.
     tensor = to_plain(array)
     limit = MAX_CHECKED_WEIGHTS if isinstance(array, nn.Parameter) else MAX_CHECKED_VALUES
-    part = tensor.reshape(-1)[:: 1 + tensor.numel() // limit].clone(memory_format=torch.contiguous_format)
-    integers = part.view(_INTEGERS[min(8, part.element_size())]) if part.numel() else part.long()
-    checksum = crc32(integers.numpy().data) if part.is_cpu else int(integers.sum(dtype=torch.int64))
+    values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    flat = values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).reshape(-1)
+    integers = flat[:: 1 + flat.numel() // limit].view(_INTEGERS[flat.element_size()])
+    if integers.is_cpu:
+        checksum = crc32(np.ascontiguousarray(integers.numpy()).data)
+    else:  # A sum of all values at once would copy them on the device.
+        checksum = int(sum(part.sum(dtype=torch.int64) for part in integers.split(SUMMED_VALUES)))
     return [list(array.shape), checksum, 0 if tensor.is_inference() else tensor._version]
 
 

@@ -12,8 +12,8 @@ import random
 import sys
 from abc import ABC, abstractmethod
 from argparse import Namespace
-from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import ChainMap, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
@@ -173,7 +173,7 @@ class Inventory:
         self._weights = weights
         self._weight_indices = {_locate_memory(tensor): index for index, tensor in enumerate(weights)}
         self._weight_storages = {storage for storage, _, _ in self._weight_indices if storage}
-        self._excluded = set(map(id, excluded))
+        self._excluded: MutableMapping[int, Any] = dict.fromkeys(map(id, excluded))
         self._baseline = baseline
         self._data: dict[Place, _Data] = {}
         self._places: dict[int, Place] = {}
@@ -283,7 +283,11 @@ class Inventory:
         return known is not None and known.identity == identity and known.records == self._describe_sample(known.sample)
 
     def _describe_sample(self, sample: list[Any]) -> dict[Place, Record]:
-        return Inventory({"": {"sample": sample}}, self._weights).records
+        """Return the records of some items. These may refer to their owner, whose changes are not theirs."""
+        inventory = Inventory({}, self._weights)
+        inventory._excluded = ChainMap(self._excluded, self._places)
+        inventory._add(("",), sample, MAX_LIBRARY_DEPTH, is_data=True)
+        return inventory.records
 
 
 def _is_pending(value: object) -> bool:
