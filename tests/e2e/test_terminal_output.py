@@ -13,7 +13,7 @@ import pytest
 from tests.harness.processes.commands import Process, Processes
 
 SCRIPT = """
-import os, time, torch
+import os, signal, time, torch
 
 class Linear(torch.nn.Linear):
     def forward(self, inputs):
@@ -28,8 +28,7 @@ for step, batch in enumerate(torch.utils.data.DataLoader(torch.randn(400, 4), ba
     optimizer.step()
     optimizer.zero_grad()
     if step == 100 and "PAUSE" in os.environ:
-        print("halfway")
-        time.sleep(1000)
+        os.killpg(0, signal.SIGINT)
 model.eval()
 print("trained")
 """
@@ -83,14 +82,11 @@ def test_ordinary_run_prints_only_key_facts_and_logs_the_details(processes: Proc
 
 
 def test_resumed_run_adds_only_when_its_output_counts_again(processes: Processes, tmp_path: Path) -> None:
-    first = launch(processes, tmp_path, PAUSE="1")
-    first.wait_for_output("halfway")
-    first.signal_group(signal.SIGINT)
-    first.wait()
+    assert launch(processes, tmp_path, PAUSE="1").wait() == 128 + signal.SIGINT
 
     resumption = [
         rf"{CLOCK}desktop joined run run-1 with Linear",
-        rf"{CLOCK}the script skips forward from step 0: .{{0,125}}",
+        rf"{CLOCK}the script skips forward to step 102, where it gets its state back",
         rf"{CLOCK}continuing at step .*",
     ]
     summary = [r"(Finished in|Ended after) .*", r"Training loss: \S+"]

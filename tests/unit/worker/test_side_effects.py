@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
-from types import SimpleNamespace
+from functools import partial
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -187,3 +188,17 @@ def test_outliers_of_an_8_bit_layer_are_no_state() -> None:
         return 1
 
     assert find_changes(Scaled(pytest.importorskip("bitsandbytes").MatmulLtState(), find_outliers)) == {}
+
+
+def test_hook_that_a_library_registers_again_is_no_state() -> None:
+    """TRL enables gradient checkpointing after each generation, for which Transformers adds a hook and a function."""
+    model = nn.Linear(2, 2)
+
+    def enable() -> None:
+        model.checkpoint = partial(torch.relu, inplace=False)
+        model.handles = [model.register_forward_hook(FunctionType(nn.Identity.forward.__code__, vars(nn)))]
+
+    enable()
+    before = ModuleState(model, with_buffers=True)
+    enable()
+    assert not ModuleState(model, with_buffers=True).changed_since(before)

@@ -24,6 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
+from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from loscar._attach.answers import Answer, Question, decide
@@ -148,6 +149,8 @@ class ModuleState:
         if cls in _PLAIN_TYPES or issubclass(cls, np.generic):
             variable.marks.append(value)
             return
+        if cls is RemovableHandle:  # Its hook is a variable of its own.
+            return
         variable.objects.append(value)
         if issubclass(cls, Tensor):
             self._add_tensor(value, variable)
@@ -162,8 +165,8 @@ class ModuleState:
             variable.marks.append(id(value))
         elif issubclass(cls, Iterator) and not cls.__dictoffset__:  # One that is written in Python shows its state.
             variable.has_iterator = True
-        else:
-            variable.marks.append(id(value))
+        else:  # An equal partial function may be created again. Its arguments are a variable of their own.
+            variable.marks.append(id(value.func if cls is functools.partial else value))
             self._add_object(path, value, variable.owners)
 
     def _add_items(self, path: str, container: Any, variable: _Variable, container_ids: set[int]) -> None:
@@ -232,7 +235,8 @@ class ModuleState:
         for name, child in module._modules.items():
             self._add_object(f"{path}.{name}", child, owners)
         if hooks := [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]:
-            self._add_variable(f"{path}.hooks()", read_names.RESULT, hooks, owners)
+            distinct = {id(hook): hook for hook in map(_identify_hook, hooks)}
+            self._add_variable(f"{path}.hooks()", read_names.RESULT, list(distinct.values()), owners)
 
         # Weight normalization and pruning derive `weight` from parameters such as `weight_g` in every pass.
         ignored = _BASE_ATTRIBUTES | {name.rpartition("_")[0] for name in module._parameters}
@@ -308,6 +312,12 @@ class ModuleState:
 
     def tensors_of(self, path: str) -> list[Tensor]:
         return [tensor for tensor, _ in self._variables[path].versions] if path in self._variables else []
+
+
+def _identify_hook(hook: Any) -> object:
+    """Return the code of a library's hook that has no state, because TRL registers one again after each generation."""
+    is_stateless = type(hook) is FunctionType and not (hook.__closure__ or read_names.is_script_scope(hook.__globals__))
+    return hook.__code__ if is_stateless else hook
 
 
 def _is_unsearched(cls: type) -> bool:
