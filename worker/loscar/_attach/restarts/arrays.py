@@ -57,8 +57,8 @@ def take_fingerprint(array: Array) -> list[object]:
     # Writes through `.data` or NumPy leave the version alone, and a sample may miss a single changed row.
     tensor = to_plain(array)
     limit = MAX_CHECKED_WEIGHTS if isinstance(array, nn.Parameter) else MAX_CHECKED_VALUES
-    values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
-    flat = values.permute(sorted(range(values.dim()), key=values.stride, reverse=True)).reshape(-1)
+    reals = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    flat = reals.permute(sorted(range(reals.dim()), key=reals.stride, reverse=True)).reshape(-1)
     integers = flat[:: 1 + flat.numel() // limit].view(_INTEGERS[flat.element_size()])
     if integers.is_cpu:
         checksum = crc32(np.ascontiguousarray(integers.numpy()).data)
