@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+import torch
 
 from loscar_core.errors import ConfigError
 from tests.harness.paths import ROOT
@@ -195,3 +196,34 @@ def test_script_that_marks_its_crash_in_a_file_does_not_crash_again(processes: P
     assert project.launch("step:10:SIGINT").wait() == 128 + signal.SIGINT
     assert project.launch().wait() == 1
     assert "model.pt" in project.finish()
+
+
+@pytest.mark.slow
+def test_main_worker_among_others_gets_its_variables_and_files_back(processes: Processes, tmp_path: Path) -> None:
+    """The best evaluation precedes the pause, because the model overfits."""
+    setup = "import time; best, history = 9.0, []; model[0].weight.register_hook(lambda _: time.sleep(0.1))"
+    update = """loss.backward(); optimizer.step()
+    if step % 10 == 0:
+        history.append(evaluate(model).item())
+        print(history[-1], file=open("log", "a"))
+        torch.save(history, "history.pt")
+        if history[-1] < best:
+            best = history[-1]
+            torch.save(model.state_dict(), "best.pt")"""
+    source = LOOP.format(setup=setup, update=update)
+    main, other = (Project(processes, tmp_path / name, source, ["train.py"]) for name in ("main", "other"))
+    (main.directory / "stop").symlink_to("step:25:SIGINT")
+    command = "--", sys.executable, "train.py"
+    launch = processes.loscar(*LAUNCH, "--min-workers", "2", *command, cwd=main.directory)
+    joined = processes.loscar("join", launch.wait_for_join_url(), "--name", "other", *command, cwd=other.directory)
+    assert launch.wait(120) == 128 + signal.SIGINT, launch.err
+    paused = main.read_files()
+
+    continued = processes.loscar(*LAUNCH, "--min-workers", "2", *command, cwd=main.directory)
+    assert (continued.wait(120), joined.wait(120)) == (0, 0), continued.err + joined.err
+    files, history = main.read_files(), torch.load(main.directory / "history.pt")
+    assert files["log"].startswith(paused["log"])
+    assert list(map(float, files["log"].split())) == history
+    assert len(history) == 6
+    assert files["best.pt"] == paused["best.pt"]
+    assert not list(main.directory.glob(".loscar/run-1/earlier*"))

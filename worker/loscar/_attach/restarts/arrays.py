@@ -63,7 +63,7 @@ def take_fingerprint(array: Array) -> list[object]:
     if integers.is_cpu:
         checksum = crc32(np.ascontiguousarray(integers.numpy()).data)
     else:  # A sum of all values at once would copy them on the device.
-        checksum = int(sum(part.sum(dtype=torch.int64) for part in integers.split(SUMMED_VALUES)))
+        checksum = int(sum(part.sum(dtype=torch.int64) for part in torch.split(integers, SUMMED_VALUES)))
     return [list(array.shape), checksum, 0 if tensor.is_inference() else tensor._version]
 
 
