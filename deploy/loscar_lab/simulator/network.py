@@ -211,6 +211,7 @@ class SimulatedNetwork:
         if worker.peer != peer:
             return
         worker.session.receive(message)
+        worker.awaits_reply &= not isinstance(message, HeartbeatReply)
         self._on_delivery(worker)
 
     def _on_closed(self, worker: SimulatedWorker, peer: int, error: LoscarError | None) -> None:

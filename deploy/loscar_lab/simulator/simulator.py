@@ -182,6 +182,8 @@ class Simulation:
         may_continue = worker.waiting_since_s is not None if worker.session.has_joined else worker.session.try_join()
         if may_continue:
             self._on_step_boundary(worker)
+        if worker.loop is not None and worker.session.cursor.is_early and not worker.awaits_reply:
+            self._send_heartbeat(worker)
 
     def _on_error(self, worker: SimulatedWorker, error: LoscarError) -> None:
         """Fail the simulation if the server rejected a worker with an error that would end a real worker."""
@@ -196,6 +198,7 @@ class Simulation:
         if worker.loop is not None and worker.session.has_joined:
             heartbeat = replace(heartbeat, micro_batches=worker.loop.make_report(worker.step_s))
             interval_s = worker.session.cursor.assignment.window_s
+        worker.awaits_reply = True
         self._network.send_to_server(worker, heartbeat)
         self._schedule_heartbeat(worker, interval_s)
 
@@ -263,7 +266,7 @@ class Simulation:
         session = worker.session
         is_short_of_work = session.cursor.claim_early_report()
         has_begun = loop.try_begin_step()
-        if is_short_of_work or session.stats.draining:
+        if (is_short_of_work and not worker.awaits_reply) or session.stats.draining:
             self._send_heartbeat(worker)
         if has_begun:
             worker.trainer.batches.seek(loop.step)

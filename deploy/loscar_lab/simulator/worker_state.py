@@ -21,6 +21,8 @@ class SimulatedWorker:
         processor: The core that encodes and decodes the worker's messages.
         loop: The script's loop if the run splits work, and otherwise None.
         heartbeat_due_s: Virtual time of the next regular heartbeat.
+        awaits_reply: Whether no reply has arrived since the latest heartbeat. An early report then waits, as on a real
+            worker, so that reports cannot pile up on a slow link.
         peer: ID of the worker's stream at the server. None while the worker is disconnected.
         outbox_empty_s: Virtual time at which the server's last queued message for this worker will have been sent. None
             if no message is queued.
@@ -38,6 +40,7 @@ class SimulatedWorker:
     processor: Processor
     loop: SimulatedLoop | None = None
     heartbeat_due_s: float = 0.0
+    awaits_reply: bool = False
     drift_correction: DriftCorrection | None = None
     peer: int | None = None
     outbox_empty_s: float | None = None
