@@ -325,8 +325,8 @@ class ServerState:
         self.effects.append(self.members.remove(member, reason, detail, self.now))
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
-        num_unsent = self.count_unsent_micro_batches(member)
-        self.split_run.scheduler.on_leave(member.incarnation, self.now, num_unsent, may_return=may_return)
+        num_unsent, sent_steps = self.count_unsent_micro_batches(member), self._count_sent_script_steps(member)
+        self.split_run.scheduler.on_leave(member.incarnation, self.now, num_unsent, sent_steps, may_return=may_return)
         self.accountant.progress_rate.restart()
         self.accountant.batch_rates.pop(member.name, None)
         if member.stats.report.run_steps >= self.reported_steps:
@@ -352,6 +352,17 @@ class ServerState:
         uncovered = max(0.0, 1 - max(record.sweeps_since_step, 1 / aggregator.planner.tuner.sweep_length))
         steps = max(0, member.stats.report.steps - sent_steps) + int(update_steps * uncovered**2 / 2)
         return round(member.stats.count_micro_batches(steps))
+
+    def _count_sent_script_steps(self, member: Member) -> int:
+        """Return the number of the script's first steps from which the rounds have all of a worker's training."""
+        aggregator = self.handler.aggregator
+        if aggregator is None or self.is_quarantined(member):
+            return 0
+        record = aggregator.weighting.work.records.get(member.name)
+        is_deferred = aggregator.weighting.guard.verdict(member.name) is Verdict.DEFER
+        if record is None or record.incarnation != member.incarnation or not record.positions or is_deferred:
+            return 0
+        return record.positions[-1][1]
 
     def future_deadlines(self, *times: float) -> list[float]:
         """Return the given times that are finite and have not passed yet."""

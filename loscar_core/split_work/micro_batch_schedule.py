@@ -4,8 +4,8 @@ A plan reaches two windows and a round trip ahead, so the next one arrives befor
 updates its own worker and the ledger. All work that visits every worker happens in `plan`.
 
 A tick is free if it is neither done nor held. The ticks of a worker that fails or falls behind become free again, and
-go to a worker whose loop has not passed them. A loop cannot go back, so a worker that leaves first trains its ticks,
-and one that dies takes up to two windows of its work with it.
+go to a worker whose loop has not passed them. A loop cannot go back, so a worker that leaves first trains its ticks.
+`tick_rescue` describes what becomes of the ticks of a worker that dies.
 
 While the main worker evaluates, the others train on up to its next evaluation.
 """
@@ -45,6 +45,7 @@ from loscar_core.split_work.ranges import (
 )
 from loscar_core.split_work.rate_decisions import RateDecisions
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
+from loscar_core.split_work.tick_rescue import TickRescue
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast, ScriptShape, plan_window
 
 WINDOW_RUN_FRACTION = 0.02
@@ -122,6 +123,7 @@ class MicroBatchScheduler:
             self.reference.record_script(script)
             self.ledger.per_step = script.per_step
         self.total_steps = 0
+        self._rescue = TickRescue()
         self._rate_decisions: RateDecisions | None = None
         self._heartbeat_s = heartbeat_s
         self._may_hold_done_ticks = False
@@ -205,6 +207,7 @@ class MicroBatchScheduler:
         worker.reported_s = now
         worker.disconnected_s = None
         worker.num_unsent = 0
+        worker.unreported = []
         worker.own_steps = own_steps
         worker.record_script(report)
 
@@ -232,6 +235,10 @@ class MicroBatchScheduler:
     def request_pause(self) -> None:
         """Let all loops stop at the same step, because the server is about to exit."""
         self.pause.is_requested = True
+        # The next server will not know what the workers that the run has left behind have failed to send.
+        for worker in self.workers.values():
+            if worker.disconnected_s is not None and worker.report.position < self.ledger.position:
+                self.close_account(worker, is_complete=False)
         self._schedule_plan(is_early=True)
 
     def _adopt_assignments(self, worker: ScheduledWorker, report: MicroBatchReport, now: float) -> None:
@@ -269,6 +276,11 @@ class MicroBatchScheduler:
         able = [w for w in able if not w.report.is_leaving or w is self.main]  # That one stays until the pause.
         if able and not self._awaits_returns:
             self._assign(self._relieve_failing(able), now)
+        self._retry_passed(connected, able)
+
+        # The other loops wait for the ticks of a disconnected worker, so a plan is due as soon as these become free.
+        self._rescue.update_doubts(self.workers.values())
+        self.plan_due_s = min((self._find_release_s(w) for w in self.workers.values() if w.held), default=math.inf)
 
         # Summarize the plan for the workers.
         del self._recent[: -max(MIN_SHARE_SAMPLES, SHARE_SAMPLES_PER_WORKER * len(connected))]
@@ -288,8 +300,9 @@ class MicroBatchScheduler:
             run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
         worker.frontier = worker.report.frontier if self._awaits_returns else self._frontier
         is_dismissed = worker.report.is_leaving and worker is not self.main
+        frontier = min(worker.frontier, self._rescue.find_stop(worker))
         return MicroBatchAssignment(
-            frontier=worker.frontier,
+            frontier=frontier,
             held=tuple(worker.queue[:MAX_REPORTED_RANGES]),
             window_s=self.window_s,
             report_at=worker.find_reserve(RESERVE_WINDOWS * self.window_s),
@@ -301,7 +314,7 @@ class MicroBatchScheduler:
             loop_end=self.end.tick,
             rate_backoff=rate_backoff,
             rate_decisions=self._describe_rates(),
-            is_last=is_dismissed or 0 < self.pause.tick <= worker.frontier,
+            is_last=is_dismissed or 0 < self.pause.tick <= frontier,
         )
 
     def _describe_rates(self) -> RateDecisions | None:
@@ -327,7 +340,8 @@ class MicroBatchScheduler:
         for worker in self.workers.values():
             if self._may_hold_done_ticks:
                 worker.release(ledger.done)
-            unsettled += worker.held[:1]
+            # Workers have forgotten their ticks below the watermark, so it must not go back for a retried tick.
+            unsettled += split_ranges(worker.held, max(ledger.watermark.tick, self._rescue.retried_end))[1][:1]
         self._may_hold_done_ticks = False
         ledger.move_watermark(min(unsettled)[0])
 
@@ -384,7 +398,24 @@ class MicroBatchScheduler:
         if delayed and (reach := min(reaches, default=None)) is not None:
             for worker in delayed:
                 own_reach = 0 if self._is_silent(worker, now) else self._find_reach(worker, now)
-                worker.queue = split_ranges(worker.queue, max(reach, own_reach))[0]
+                worker.queue, moved = split_ranges(worker.queue, max(reach, own_reach))
+                worker.given_up = merge_ranges([*worker.given_up, *moved])
+
+    def _retry_passed(self, connected: Sequence[ScheduledWorker], able: Sequence[ScheduledWorker]) -> None:
+        """Give the lost ticks that all other loops have passed to a loop that skips forward to the run.
+
+        Such a loop trains the current model with the learning rate of an earlier step. It therefore gets a tick only
+        while the run has at least as many steps left as it has taken since, and never delays a pause or the end.
+        """
+        is_stopping = self.end.tick or self.pause.tick
+        start = MAX_TICK if is_stopping else max(0, 2 * self.ledger.end - self.end.expected_steps * TICKS_PER_STEP)
+        # A restarted main worker must not train before its script has got its saved state back.
+        late = [w for w in connected if w.report.position < self.ledger.position and w is not self.main]
+        lost = find_gaps(self._list_taken(), start, self.ledger.position) if late and not self._awaits_returns else []
+        for worker in late:
+            self._rescue.withdraw(worker, MAX_TICK if worker.report.is_leaving else start)
+            if lost and worker in able and not (worker.is_excluded or worker.report.is_failing):
+                self._rescue.retry(worker, lost)
 
     def _find_reach(self, worker: ScheduledWorker, now: float) -> int:
         return self.shape.round_up(worker.find_reach(now))
@@ -404,7 +435,11 @@ class MicroBatchScheduler:
 
     def _assign_leftovers(self, workers: Sequence[ScheduledWorker], positions: Sequence[int], now: float) -> None:
         """Assign the free ticks before the frontier. Each worker can take those from its entry in `positions` on."""
-        if free := self._find_free(min(positions), min(self._frontier, self.end.tick or MAX_TICK)):
+        free = self._find_free(min(positions), min(self._frontier, self.end.tick or MAX_TICK))
+        if self.shape.steps_per_group > 1:  # The rest of a group needs what another loop has generated at its start.
+            free = list(self.shape.iter_whole_cells(free))
+            positions = list(map(self.shape.round_up, positions))
+        if free:
             loops = [
                 worker.forecast(now, self.window_s)._replace(
                     position=position, capacity=MAX_HELD_MICRO_BATCHES / worker.count_micro_batches(1)
@@ -442,8 +477,10 @@ class MicroBatchScheduler:
         return num_granted
 
     def _find_free(self, start: int, stop: int) -> list[TickRange]:
-        taken = list(chain(self.ledger.done, *(worker.held for worker in self.workers.values())))
-        return find_gaps(taken, max(start, self.ledger.position), stop)
+        return find_gaps(self._list_taken(), max(start, self.ledger.position), stop)
+
+    def _list_taken(self) -> list[TickRange]:
+        return list(chain(self.ledger.done, *(worker.held + worker.unreported for worker in self.workers.values())))
 
     def _find_running_main(self, now: float) -> ScheduledWorker | None:
         return self.main if self.main is not None and self.main.is_running(now) else None
@@ -464,14 +501,22 @@ class MicroBatchScheduler:
 
     # --- Departures -----------------------------------------------------------------------------------------
 
-    def on_leave(self, incarnation: bytes, now: float, num_unsent: int = 0, *, may_return: bool) -> None:
-        """Stop assigning ticks to a worker. `release_departed` frees those that it holds."""
+    def on_leave(
+        self, incarnation: bytes, now: float, num_unsent: int = 0, sent_steps: int = 0, *, may_return: bool
+    ) -> None:
+        """Stop assigning ticks to a worker. `release_departed` frees those that it holds.
+
+        Args:
+            num_unsent: Estimated number of its reported micro-batches that no round has collected.
+            sent_steps: Number of the script's first steps from which the rounds have collected all of its work.
+        """
         worker = self.workers.get(incarnation)
         if worker is None:
             return
         may_return &= not worker.report.is_interrupted
         worker.disconnected_s = now if may_return else now - self._heartbeat_s
         worker.num_unsent = num_unsent
+        worker.record_unreported(sent_steps)
         self._schedule_plan(is_early=True)
         # Without other workers, the run resumes from its checkpoint, and trains these micro-batches again.
         if not may_return and any(other.disconnected_s is None for other in self.workers.values()):
@@ -481,7 +526,7 @@ class MicroBatchScheduler:
         """Free the ticks of workers that have not returned, and return their names and numbers of micro-batches."""
         released = []
         for incarnation, worker in list(self.workers.items()):
-            if worker.disconnected_s is None or worker.disconnected_s > now - self._heartbeat_s / 2:
+            if worker.disconnected_s is None or now < self._find_release_s(worker):
                 continue
             if worker.held:
                 released.append((worker.name, math.ceil(worker.count_micro_batches(total_length(worker.held)) - 0.01)))
@@ -490,9 +535,15 @@ class MicroBatchScheduler:
                 self.close_account(self.workers.pop(incarnation), is_complete=False)
         return released
 
+    def _find_release_s(self, worker: ScheduledWorker) -> float:
+        """Return the server time at which a worker loses its ticks. It is infinite while the worker is connected."""
+        return math.inf if worker.disconnected_s is None else worker.disconnected_s + self._heartbeat_s / 2
+
     def close_account(self, worker: ScheduledWorker, *, is_complete: bool) -> None:
         """Account for a worker that reports nothing more. `is_complete` says that the model has its last update."""
         self.ledger.is_estimate |= worker.has_trained and not worker.has_equal_batches
+        self.ledger.record(tuple(ScriptShape(worker.report.per_step).iter_whole_cells(worker.unreported)), ())
+        worker.unreported = []
         if not is_complete:
             self.ledger.is_estimate |= worker.disconnected_s is not None and worker.is_at_work
             self._drop_unsent(worker)

@@ -285,7 +285,8 @@ class MicroBatchAssignment:
     """A worker's part of the server's latest plan. It replaces all earlier assignments.
 
     Attributes:
-        frontier: The worker skips the ticks before this one that it does not hold, and waits at this one.
+        frontier: The worker skips the ticks before this one that it does not hold, and waits at any other that it
+            does not hold. It is lower than before while a tick's owner is in doubt.
         held: All ticks that the worker has yet to begin, as ascending ranges.
         window_s: Seconds between the worker's regular reports.
         report_at: The worker reports at once if its loop gets to this tick before the next assignment arrives.
@@ -490,7 +491,8 @@ class MicroBatchCursor:
 
         This serves simulated loops, whose steps all have `per_step` micro-batches, and which skip in no time.
         """
-        if self.upcoming and self.upcoming[0][0] < stop:
+        reachable = max(self.position, self.assignment.frontier)
+        if self.upcoming and self.upcoming[0][0] < stop and self.upcoming[0][0] <= reachable:
             step, index = divmod(ceil_div(self.upcoming[0][0] * per_step, TICKS_PER_STEP), per_step)
             self.begin(step, index, per_step, is_own=True)
             return True

@@ -20,7 +20,7 @@ from loscar_core.split_work.micro_batches import (
     StepFingerprint,
     TickRange,
 )
-from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, total_length
+from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, subtract_ranges, total_length
 from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION
 from loscar_core.split_work.sketches import find_different_tensors
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast
@@ -93,7 +93,8 @@ class ScheduledWorker:
     Attributes:
         begun: The ticks that the loop has begun to compute, and whose gradients its optimizer has not used yet.
         queue: The assigned ticks that the loop had not begun at its latest report.
-        frontier: The frontier of the latest assignment that it was sent.
+        given_up: The ticks that have moved from its queue to a loop that has not confirmed them yet.
+        frontier: The frontier of the latest plan that it was sent, even if its loop had to stop earlier.
         advanced_s: Server time at which the loop's position last changed.
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_received_work: Whether the worker has ever held ticks.
@@ -109,6 +110,7 @@ class ScheduledWorker:
         has_equal_batches: Whether all of its compared batches were the run's, or None if none could be compared.
         num_trained: Number of micro-batches that the worker has reported as trained.
         num_unsent: Estimated number of those that no round had collected when it lost its connection.
+        unreported: The ticks that it had trained and sent by then, but not reported.
         own_steps: Number of updates that its optimizer has applied, including those under a previous server.
         rtt_s: The usual round-trip time of its reports.
         milestone: A position of the run that the loop has yet to reach.
@@ -121,6 +123,7 @@ class ScheduledWorker:
     advanced_s: float
     begun: list[TickRange] = field(default_factory=list)
     queue: list[TickRange] = field(default_factory=list)
+    given_up: list[TickRange] = field(default_factory=list)
     frontier: int = 0
     disconnected_s: float | None = None
     has_received_work: bool = False
@@ -137,6 +140,7 @@ class ScheduledWorker:
     has_equal_batches: bool | None = None
     num_trained: int = 0
     num_unsent: int = 0
+    unreported: list[TickRange] = field(default_factory=list)
     own_steps: int = 0
     rtt_s: float = 0.0
     milestone: _Milestone = field(default_factory=_Milestone)
@@ -193,6 +197,12 @@ class ScheduledWorker:
         """Take some ticks from the worker, or by default all of them. The ranges must be ascending."""
         self.begun = subtract_merged_ranges(self.begun, ticks)
         self.queue = subtract_merged_ranges(self.queue, ticks)
+
+    def record_unreported(self, sent_steps: int) -> None:
+        """Conclude which held ticks the model has, from the script's steps that the worker's updates have covered."""
+        # The loop may have skipped an earlier tick before it heard that the tick was its own.
+        unconfirmed = subtract_ranges([(0, self.report.frontier)], self.report.held)
+        self.unreported = subtract_ranges(self.held, [*unconfirmed, (sent_steps * TICKS_PER_STEP, MAX_TICK)])
 
     @property
     def tick_s(self) -> float:

@@ -68,6 +68,10 @@ class ScriptShape(NamedTuple):
             return tick + -tick % (self.steps_per_group * TICKS_PER_STEP)
         return ceil_div(tick * self.cells_per_step, TICKS_PER_STEP) * TICKS_PER_STEP // self.cells_per_step
 
+    def iter_whole_cells(self, ranges: Iterable[TickRange]) -> Iterator[TickRange]:
+        """Yield the cells that lie entirely within one of the ascending `ranges`."""
+        return (cell for cell in _iter_cells(ranges, 0, self) if tuple(map(self.round_up, cell)) == cell)
+
 
 class Grant(NamedTuple):
     """The assignment of the ticks [start, stop) to the loop with the index `loop`."""

@@ -1,4 +1,4 @@
-"""Tests that a machine which leaves, pauses or fails costs the run no batches, or only those that it has spoiled."""
+"""Tests that a machine which leaves, pauses, crashes or fails costs the run no batches but those it has spoiled."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from loscar_core.errors import NonFiniteError
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_server.checkpoint import read_checkpoint
 from tests.harness.paths import ROOT
-from tests.harness.processes.commands import Process, Processes, wait_until
+from tests.harness.processes.commands import Process, Processes, descendants, kill_tree, wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -42,12 +42,15 @@ class Pair:
             (home / "trained").touch()
             shutil.copy(ROOT / "tests/harness/scripts/fallible_script.py", home / "train.py")
         launch = self.launch()
-        join = "join", launch.wait_for_join_url(WAIT_S), "--name", "other", *self._script
-        self.commands = {"main": launch, "other": processes.loscar(*join, cwd=self.homes["other"])}
+        self._join_url = launch.wait_for_join_url(WAIT_S)
+        self.commands = {"main": launch, "other": self.join()}
         self.wait_for_batches("other", 20)
 
     def launch(self) -> Process:
         return self._processes.loscar(*LAUNCH, *self._script, cwd=self.homes["main"])
+
+    def join(self) -> Process:
+        return self._processes.loscar("join", self._join_url, "--name", "other", *self._script, cwd=self.homes["other"])
 
     def list_trained(self, name: str) -> list[int]:
         return [int(line) for line in (self.homes[name] / "trained").read_text().split()]
@@ -112,6 +115,30 @@ def test_pause_saves_all_batches_up_to_one_step(
     assert resumed.wait(WAIT_S) == 0, resumed.err
     assert_all_trained(pair)
     assert "never trained" not in resumed.err
+
+
+def test_restart_of_a_crashed_machine_trains_the_batches_that_the_other_has_skipped(
+    processes: Processes, tmp_path: Path
+) -> None:
+    pair = Pair(processes, tmp_path)
+    for process in descendants(pair.commands["other"].pid):  # As after a power loss, the server notices nothing yet.
+        process.suspend()
+    pair.wait_for_batches("main", 120)
+    (pair.homes["main"] / "blocked").touch()  # Otherwise the run might end before a busy machine has restarted.
+    kill_tree(pair.commands["other"].popen)
+    before_crash = pair.list_trained("other")
+    lost = set(range(max(pair.trained))) - pair.trained.keys()
+    assert lost
+
+    restarted = pair.join()
+    wait_until(lambda: lost <= pair.trained.keys(), lambda: restarted.err, WAIT_S)
+    (pair.homes["main"] / "blocked").unlink()
+    pair.hurry()
+    assert (pair.commands["main"].wait(WAIT_S), restarted.wait(WAIT_S)) == (0, 0), pair.commands["main"].err
+
+    # Only batches that the crashed process had computed and not sent are computed again.
+    assert not ALL_BATCHES - pair.trained
+    assert (pair.trained - ALL_BATCHES).keys() <= {*before_crash, *range(PER_STEP)}
 
 
 @pytest.mark.parametrize(

@@ -29,10 +29,10 @@ FLEETS = pytest.mark.parametrize(
 )
 
 
-def finish(run: ChangingLinks, max_lost_steps: float = 0) -> None:
-    """Run to the end, and check that the model lacks at most that many steps of the workers' training."""
+def finish(run: ChangingLinks) -> None:
+    """Run to the end, and check that the model lacks nobody's training."""
     assert run.run().status.lost_progress == {}
-    assert run.server.split_run.scheduler.counts.never_trained <= max_lost_steps
+    assert run.server.split_run.scheduler.counts.never_trained == 0
 
 
 @pytest.mark.extended
@@ -97,8 +97,7 @@ def test_checkpoints_go_on_while_a_slow_link_returns_to_a_restarted_server(
     is_torn = []
     for time_s in range(75, 180):
         run.at(time_s, lambda: is_torn.append(run.server.handler.aggregator.is_torn))
-    # A restart may cost a worker its last update. On the slow links, that holds the steps of two seconds.
-    finish(run, max_lost_steps=len(slow) * 2 / STEP_S)
+    finish(run)
     assert {run.choice_at(index, time_s) for index in slow for time_s in (75, RUN_S - 10)} == {TOP_K}
     assert len(is_torn) > 100
     assert not any(is_torn)

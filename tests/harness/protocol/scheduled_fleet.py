@@ -24,6 +24,7 @@ class SimulatedLoop:
         began_s: When the current pass began, or infinity between two passes.
         finished_s: When the loop ended. The next report is its last.
         fails_s: The time from which the loop sends nothing.
+        backlog_s: The further time that its assignments spend in the queue of a slow link.
         report_times: When the loop has sent its reports.
         assignments: The assignments for this loop, each with the time at which the server has sent it.
     """
@@ -33,6 +34,7 @@ class SimulatedLoop:
         self.began_s = math.inf
         self.finished_s: float | None = None
         self.fails_s = math.inf
+        self.backlog_s = 0.0
         self.report_times: list[float] = []
         self.assignments: list[tuple[float, MicroBatchAssignment]] = []
 
@@ -56,9 +58,9 @@ class ScheduledFleet:
         self._loops = loops
         self._rtt_s = rtt_s
 
-    def transmit(self, deliver: Callable[[], None]) -> None:
+    def transmit(self, deliver: Callable[[], None], backlog_s: float = 0.0) -> None:
         sent_to = self.scheduler
-        self.events.call_later(self._rtt_s / 2, lambda: deliver() if sent_to is self.scheduler else None)
+        self.events.call_later(self._rtt_s / 2 + backlog_s, lambda: deliver() if sent_to is self.scheduler else None)
 
     def report_early(self, index: int) -> None:
         """Send a loop's report now if its cursor asks for that. Further reports follow once per window."""
@@ -85,7 +87,20 @@ class ScheduledFleet:
         record = self.scheduler.record(name.encode(), name, report, self.events.now, is_main=index == 0)
         record.rtt_s = self._rtt_s
         self.transmit(partial(setattr, self._loops[index].cursor, "receipt", MicroBatchReceipt(record.num_trained)))
-        self.events.call_at(max(self.events.now, self.scheduler.plan_due_s), self._plan_if_due)
+        self._schedule_plan()
+
+    def disconnect(self, index: int, sent_steps: int, *, may_return: bool) -> None:
+        """Let the server notice that a loop's stream has ended."""
+
+        def notice() -> None:
+            self.scheduler.on_leave(str(index).encode(), self.events.now, 0, sent_steps, may_return=may_return)
+            self._schedule_plan()
+
+        self.transmit(notice)
+
+    def _schedule_plan(self) -> None:
+        if self.scheduler.plan_due_s < math.inf:
+            self.events.call_at(max(self.events.now, self.scheduler.plan_due_s), self._plan_if_due)
 
     def _plan_if_due(self) -> None:
         scheduler, now = self.scheduler, self.events.now
@@ -96,4 +111,5 @@ class ScheduledFleet:
         for record in scheduler.shares:
             loop, assignment = self._loops[int(record.name)], scheduler.make_assignment(record)
             loop.assignments.append((now, assignment))
-            self.transmit(partial(loop.on_assignment, assignment))
+            self.transmit(partial(loop.on_assignment, assignment), loop.backlog_s)
+        self._schedule_plan()

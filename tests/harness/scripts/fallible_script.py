@@ -1,7 +1,8 @@
 """A plain loop that lists in the file `trained` each micro-batch whose finite gradient has reached its optimizer.
 
 Usage: fallible_script.py STEPS [scaler|skip]. The second argument says how the loop treats a loss that is not
-finite. While a file named `damaged` exists, the targets are NaN. While one named `slow` exists, a pass takes longer.
+finite. While a file named `damaged` exists, the targets are NaN. While one named `slow` exists, a pass takes longer,
+and while one named `blocked` exists, it does not end.
 """
 
 import sys
@@ -20,6 +21,8 @@ def record_backward(gradient: Tensor) -> None:
     if gradient.isfinite().all():
         computed.append(number)
     time.sleep(0.03 if Path("slow").exists() else 0.002)
+    while Path("blocked").exists():
+        time.sleep(0.03)
 
 
 torch.manual_seed(0)

@@ -133,7 +133,8 @@ def simulate(
             fleet.send_last_report(index)
             worker.fails_s = events.now
         if events.now >= worker.fails_s:
-            fleet.transmit(lambda: fleet.scheduler.on_leave(str(index).encode(), events.now, may_return=False))
+            # The server cannot tell a crash from a broken connection. The rounds have all of the loop's steps.
+            fleet.disconnect(index, len(worker.step_times) - 1, may_return=not cursor.is_leaving)
             return
         fleet.report_early(index)
         if (duration_s := worker.advance(events.now)) < math.inf:
@@ -148,6 +149,9 @@ def simulate(
             fleet.scheduler, restart_s = MicroBatchScheduler(HEARTBEAT_S), math.inf
             for worker in workers:
                 worker.cursor.on_disconnect()
+    for record in fleet.scheduler.workers.values():
+        if record.unreported:
+            fleet.scheduler.close_account(record, is_complete=False)
     return fleet.scheduler
 
 
@@ -204,15 +208,49 @@ def test_short_and_long_steps_are_trained_and_counted_exactly() -> None:
     assert counts == MicroBatchCounts(len(expected), 0, 0)
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_work_of_a_failed_worker_is_reassigned_where_it_was_not_passed_and_the_rest_is_counted(seed: int) -> None:
-    survivor, victim = SimulatedWorker(), SimulatedWorker(fails_s=30.0)
-    counts = simulate(survivor, victim, seed=seed).counts
-    num_untrained = 3 * STEPS - len(count_trained(survivor, victim))
-    assert counts.trained + counts.never_trained == 3 * STEPS
-    # What the victim has trained since its last report, including the step that was under way, is lost with it.
-    assert num_untrained <= counts.never_trained <= num_untrained + HEARTBEAT_S / victim.compute_s + victim.per_step
-    assert num_untrained < 40, "it held 40 to 60"
+def make_crashing_fleet(seed: int) -> list[SimulatedWorker]:
+    """Return two to four workers, of which the second crashes after about 10 s."""
+    generator = random.Random(seed)
+    workers = [SimulatedWorker(generator.choice([0.1, 0.2, 0.4])) for _ in range(generator.randint(2, 4))]
+    workers[1].fails_s = generator.uniform(8, 12)
+    return workers
+
+
+@pytest.mark.parametrize("rtt_s", [0.02, 1.0])
+@pytest.mark.parametrize("seed", range(6))
+def test_crash_loses_only_the_batches_passed_before_its_news_and_these_are_counted(seed: int, rtt_s: float) -> None:
+    workers = make_crashing_fleet(seed)
+    counts = simulate(*workers, seed=seed, rtt_s=rtt_s).counts
+    trained = count_trained(*workers)
+    assert (counts.trained, counts.never_trained) == (len(trained), 3 * STEPS - len(trained))
+    assert trained.total() == len(trained)
+    # Its last step is lost, and what the others pass while the news travels to the server and on to them.
+    assert counts.never_trained <= workers[1].per_step + 2 * rtt_s / workers[1].compute_s
+
+
+@pytest.mark.parametrize("restart_s", [math.inf, 22.0], ids=["one server", "two servers"])
+@pytest.mark.parametrize("seed", range(6))
+def test_machine_that_joins_after_a_crash_trains_each_lost_batch_once(seed: int, restart_s: float) -> None:
+    workers = make_crashing_fleet(seed)
+    workers.append(SimulatedWorker(joins_s=workers[1].fails_s + 0.5 + seed))
+    counts = simulate(*workers, seed=seed, rtt_s=0.3, expected_steps=STEPS, restart_s=restart_s).counts
+    assert count_trained(*workers) == Counter((step, index) for step in range(STEPS) for index in range(3))
+    # A second server does not know what the crashed worker has sent after its last report.
+    assert counts.never_trained <= (0 if restart_s == math.inf else WINDOW_S / workers[1].compute_s)
+
+
+@pytest.mark.parametrize(("joins_s", "expected_steps"), [(75.0, STEPS), (15.0, 0)], ids=["late", "unknown length"])
+def test_lost_batches_stay_lost_if_their_learning_rate_may_be_too_high(joins_s: float, expected_steps: int) -> None:
+    workers = SimulatedWorker(), SimulatedWorker(fails_s=10.0), SimulatedWorker(joins_s=joins_s)
+    assert simulate(*workers, expected_steps=expected_steps).counts.never_trained > 0
+    assert min(workers[2].trained) > (max(workers[1].trained)[0] + 10, 0)
+
+
+def test_machine_that_skips_too_slowly_gives_the_lost_batches_up_and_does_not_delay_the_end() -> None:
+    workers = SimulatedWorker(), SimulatedWorker(fails_s=20.0), SimulatedWorker(joins_s=25.0, skip_s=0.5)
+    assert simulate(*workers, expected_steps=STEPS).counts.never_trained > 0
+    assert any(assignment.held for _, assignment in workers[2].assignments)
+    assert not workers[2].trained
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -276,6 +314,57 @@ def test_disconnected_worker_keeps_its_assignments_for_one_window() -> None:
     scheduler.on_leave(b"a", 0.5, may_return=True)
     assert request(scheduler, b"b", 0.5 + WINDOW_S) == [0, 6]
     assert request(scheduler, b"a", 0.5 + WINDOW_S, held=((0, TICKS_PER_STEP // 2),))[0] == 6
+
+
+def test_other_loops_wait_at_the_ticks_of_a_disconnected_worker_until_these_are_free() -> None:
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    assert (request(scheduler, b"a", 0.0), request(scheduler, b"b", 0.0)) == ([0, 3], [3, 6])
+    scheduler.on_leave(b"b", 0.0, may_return=True)
+    assert assign(scheduler, b"a", 0.0).frontier == 3 * TICKS_PER_STEP // 4
+    assert scheduler.plan_due_s == HEARTBEAT_S / 2
+    assert request(scheduler, b"a", HEARTBEAT_S / 2) == [0, 6]
+
+
+def test_loop_does_not_skip_the_ticks_taken_from_it_until_their_new_owner_has_confirmed_them() -> None:
+    """An older assignment may still be queued on the new owner's link, and let it skip these ticks."""
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    assert request(scheduler, b"asleep", 0.0) == [0, 3]
+    assert request(scheduler, b"awake", 5.0, position=TICKS_PER_STEP // 4) == [1, 4]
+    assert assign(scheduler, b"asleep", 5.0).frontier == TICKS_PER_STEP // 4
+    request(scheduler, b"awake", 5.0, position=TICKS_PER_STEP // 4, held=((TICKS_PER_STEP // 4, TICKS_PER_STEP),))
+    assert assign(scheduler, b"asleep", 5.0).frontier >= TICKS_PER_STEP
+
+
+def lose_micro_batches(start: int, stop: int) -> MicroBatchScheduler:
+    """Return a run of 100 steps at its tenth step, whose micro-batches [start, stop) nobody has trained."""
+    scheduler, size = MicroBatchScheduler(HEARTBEAT_S), TICKS_PER_STEP // 4
+    scheduler.end.expected_steps = 100
+    trained = tuple((index * size, (index + 1) * size) for index in range(40) if not start <= index < stop)
+    request(scheduler, b"survivor", 0.0, position=40 * size, trained=trained)
+    return scheduler
+
+
+def test_lost_batch_is_retried_once_because_it_may_have_caused_the_crash() -> None:
+    scheduler = lose_micro_batches(5, 7)
+    assert request(scheduler, b"second", 0.0)[:2] == [5, 7]
+    assert scheduler.ledger.watermark.tick == 10 * TICKS_PER_STEP
+    scheduler.on_leave(b"second", 0.0, may_return=False)
+    assert min(request(scheduler, b"third", 0.0), default=40) >= 40
+    assert scheduler.ledger.watermark.tick == 10 * TICKS_PER_STEP
+
+
+def test_loop_with_larger_micro_batches_retries_only_those_that_are_lost_entirely() -> None:
+    assert request(lose_micro_batches(3, 9), b"large", 0.0, per_step=1)[:2] == [4, 8]
+
+
+def test_pause_counts_what_a_crashed_worker_has_sent_and_has_failed_to_send() -> None:
+    scheduler, size = MicroBatchScheduler(HEARTBEAT_S), TICKS_PER_STEP // 4
+    request(scheduler, b"survivor", 0.0, position=5 * size)
+    request(scheduler, b"victim", 0.0, position=size, trained=((0, size),), held=((size, 5 * size),))
+    scheduler.on_leave(b"victim", 0.0, num_unsent=1, sent_steps=1, may_return=True)
+    request(scheduler, b"survivor", 5.0, position=6 * size, trained=((5 * size, 6 * size),))
+    scheduler.request_pause()
+    assert scheduler.counts == MicroBatchCounts(trained=4, never_trained=2, is_estimate=True)
 
 
 def test_joining_worker_of_unknown_speed_gets_little_although_another_looks_far_ahead() -> None:
@@ -472,11 +561,11 @@ def test_work_moves_away_from_a_delayed_worker_within_two_windows(change: str, s
     delayed = DelayedWorker(per_step=4, fails_s=changed_s if change == "dead" else math.inf)
     counts = simulate(main, delayed, rtt_s=0.2, seed=seed).counts
 
-    # The main worker gets all micro-batches that are planned from then on, and it never waits.
+    # The main worker gets all micro-batches that are planned from then on, and it waits only for a return.
     first = next(assignment for time_s, assignment in main.assignments if time_s > changed_s + 2 * WINDOW_S)
     second = next(assignment for _, assignment in main.assignments if assignment.frontier > first.frontier)
     assert not subtract_ranges([(first.frontier, second.frontier)], second.held)
-    assert max(main.wait_times) < changed_s
+    assert max(main.wait_times) < changed_s + (1.5 * WINDOW_S if change == "dead" else 0)
     assert counts.repeated == 0
     assert counts.never_trained <= (2 * WINDOW_S / main.compute_s if change == "dead" else 0)
 

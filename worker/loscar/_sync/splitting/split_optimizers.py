@@ -22,9 +22,14 @@ class SavePlan(NamedTuple):
 
 @critical_section
 class SplitOptimizers:
-    """Makes the plans that each process applies to its own optimizers. The training thread owns it."""
+    """Makes the plans that each process applies to its own optimizers. The training thread owns it.
+
+    Attributes:
+        num_model_steps: The run's steps when this loop began to train, which it may do with an earlier step's batch.
+    """
 
     def __init__(self, servers: ServerGroup) -> None:
+        self.num_model_steps = 0
         self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
         self._policy = TrainingPolicy.for_run(servers.primary.communicator.status.config)
         self._sync = servers.primary
@@ -35,7 +40,7 @@ class SplitOptimizers:
 
     def add(self, optimizer: Optimizer, *, has_state: bool) -> None:
         """Prepare for an optimizer's first update, which lacks the run's earlier steps unless it `has_state`."""
-        missed_steps = 0 if has_state else max(0, self._stats.script_steps[0] - 1)
+        missed_steps = 0 if has_state else max(self.num_model_steps, self._stats.script_steps[0] - 1)
         self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
 
     def plan_update(self, optimizer: Optimizer) -> UpdatePlan:

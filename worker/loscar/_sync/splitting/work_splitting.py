@@ -344,6 +344,7 @@ class WorkSplitter:
             if self._phase is _Phase.CATCHING_UP:
                 # The first micro-batches may be leftovers, far before the step to which the model belongs.
                 self._leftovers_end = self._cursor.assignment.trained_end // TICKS_PER_STEP
+                self.optimizers.num_model_steps = self._leftovers_end
             self._phase = _Phase.TRAINING
         is_own = self._waiter.ask(batch.step, index, self._per_step)
         if is_own and batch.step >= self._leftovers_end:
