@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 import loscar
 from loscar._attach.splitting.splitter import Splitter
+from loscar._sync.leader import Leader
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 from tests.harness.processes.commands import Processes
@@ -144,9 +145,26 @@ def test_step_that_was_expected_to_be_skipped_gets_its_label_count(run: Any, mon
     assert divisors == select(train_transformers(nullcontext())[0]["divisor"], [*WHOLE_STEPS, *SHARED_STEPS])
 
 
+def forget_training_alone() -> None:
+    """Leave the files of a main worker that has failed before its first snapshot, while others were training too."""
+    for path in (*Path().glob(".loscar/state-*/script-*"), *Path().glob(".loscar/state-*/alone-since")):
+        path.unlink()
+
+
+def test_transformers_with_a_snapshot_omits_only_the_throughput(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Leader, "is_snapshot_due", True)
+    with suppress(KeyboardInterrupt):
+        train_transformers(loscar.attach(address), interrupt_at=6, logging_steps=4)
+    curves, output = train_transformers(loscar.attach(address), logging_steps=4)
+    assert output.training_loss == train_transformers(nullcontext(), logging_steps=4)[1].training_loss
+    assert curves.keys().isdisjoint({"train_samples_per_second", "train_steps_per_second"})
+    assert math.isnan(output.metrics["train_samples_per_second"])
+
+
 def test_restarted_transformers_omits_the_mean_loss_and_the_throughput(address: str) -> None:
     with suppress(KeyboardInterrupt):
         train_transformers(loscar.attach(address), interrupt_at=4, logging_steps=4)
+    forget_training_alone()
     curves, output = train_transformers(loscar.attach(address), logging_steps=4)
     alone, _ = train_transformers(nullcontext(), logging_steps=4)
     assert curves["loss"] == select(alone["loss"], range(7, STEPS, 4), abs=5e-5)  # Transformers 4 rounds its losses.
@@ -234,6 +252,7 @@ def test_restarted_lightning_omits_the_mean_of_the_interrupted_epoch(address: st
     fault = pytest.importorskip("lightning").pytorch.callbacks.LambdaCallback(on_train_batch_start=fail)
     with pytest.raises(ValueError, match="has a bug"):
         train_lightning(loscar.attach(address), callbacks=[fault], max_epochs=2)
+    forget_training_alone()
     curves, alone = (train_lightning(context, max_epochs=2) for context in (loscar.attach(address), nullcontext()))
     for name in ("loss_epoch", "tokens", "total"):
         assert curves[name] == select(alone[name], [2 * STEPS - 1])

@@ -153,10 +153,10 @@ class LightningHooks(TrainerIntegration):
             return
 
         # The run splits work, so logged numbers must not include the micro-batches that this worker skips.
-        if isinstance(loop := self._run.loop, LightningLoop):
-            self._logs = loop.logs
-        elif loop is not None:
+        if (loop := self._run.loop) is not None:
             self._logs = LightningLogs(trainer, self._patches, loop)
+        if isinstance(loop, LightningLoop):
+            loop.logs = self._logs
         for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
             self._patches.wrap(LOG_METRICS, partial(self._log_metrics, trainer), cls)
         if self._ignores_results(trainer.global_step + 1):
@@ -173,8 +173,8 @@ class LightningHooks(TrainerIntegration):
         self._load_results()
         self._restore_monitors(trainer)
         self._is_batch_quiet = super()._is_quiet(trainer.global_step)
-        if self._run.stage.continuation is not None and self._run.loop and self._run.loop.local_state:
-            record_versions(trainer.loggers, self._run.loop.local_state.directory)
+        if self._run.stage.continuation is not None and loop is not None and loop.local_state is not None:
+            record_versions(trainer.loggers, loop.local_state.directory)
 
     def _restore_monitors(self, trainer: Any) -> None:
         for monitor, state in zip(_monitors(trainer), self._pop_results() or (), strict=False):

@@ -250,7 +250,7 @@ class LightningLoop(_TrainerLoop):
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
         self._averaged_state: dict[str, Any] | None = None
-        self.logs = LightningLogs(trainer, setup.patches, self)
+        self.logs: LightningLogs | None = None  # The callback creates it, because it outlasts the last step.
         setup.patches.wrap(STRATEGY_STEP, self._training_step, trainer.strategy)
 
     @property

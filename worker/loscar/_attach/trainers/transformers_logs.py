@@ -78,6 +78,7 @@ class TransformersLogs(View):
     def write(self, state: dict[str, Any]) -> None:
         """Set the other fields, after the means have received theirs in place."""
         vars(self).update({name: value for name, value in state.items() if not isinstance(value, dict)})
+        self._unknown |= RATES  # The trainer would divide all samples by the time of this process.
 
     def on_skipped_pass(self, *, is_earlier_training: bool) -> None:
         """Record a skipped micro-batch. `is_earlier_training` says that it was trained before this process joined."""
@@ -144,7 +145,7 @@ class TransformersLogs(View):
     def find_false_keys(self, logs: dict[str, Any]) -> set[str]:
         """Return the keys that callbacks must not see in a complete log entry, also after the training."""
         if not self._last_skipped_step:
-            return set()
+            return self._unknown & logs.keys() if "total_flos" in logs else set()
         counts = {value for name, value in self._read_integers().items() if name in self._counters}
         keys = {key for key, value in logs.items() if type(value) is int and value in counts}
         keys |= {key for key in logs if key.endswith("num_tokens")}  # TRL turns its counter into a float.
