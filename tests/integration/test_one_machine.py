@@ -103,7 +103,12 @@ def test_script_that_ends_early_sends_all_of_its_steps(
     assert worker.wait(DEADLINE_S) == status, worker.err
     assert ("Traceback" in worker.err) is (fault == "error")
     saved = machine.stop_server()
-    assert (saved.micro_batches.done, saved.finish_reason) == (((0, 37 * TICKS_PER_STEP),), "")
+    steps = 37 if fault == "error" else 38  # A signal waits for the end of the next step.
+    assert (saved.micro_batches.done, saved.finish_reason) == (((0, steps * TICKS_PER_STEP),), "")
+    if fault != "error":
+        (snapshot,) = tmp_path.glob(".loscar/state-*/script-38-*.pt")
+        names = dict(lone_script.Network().named_parameters())
+        torch.save(dict(zip(names, torch.load(snapshot)["weights"], strict=False)), tmp_path / "fault.pt")
     assert_holds_weights(saved, tmp_path / "fault.pt")
 
 

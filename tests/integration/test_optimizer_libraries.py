@@ -99,6 +99,8 @@ def test_optimizer_that_cannot_load_its_state_starts_afresh(address: str, caplog
     """`Lion_adv` of adv-optm 2.5.16 raises a KeyError when it loads its own state (util/state_util.py)."""
     make = library("adv_optm.Lion_adv")
     stopped = train(address, make, interrupted_epoch=1)
+    for path in (*Path().glob(".loscar/state-*/script-*"), *Path().glob(".loscar/state-*/alone-since")):
+        path.unlink()  # As on a machine that is not the main worker.
     assert not train(address, make)["0.weight"].equal(stopped["0.weight"])
     assert "(KeyError), so the optimizer starts afresh" in caplog.text
 

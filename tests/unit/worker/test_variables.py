@@ -102,6 +102,10 @@ def test_samples_that_refer_to_their_owner_are_data(monkeypatch: pytest.MonkeyPa
     assert len(json.loads(script.save()["changes"])) == 1
 
 
+def test_module_that_is_not_initialized_yet_is_left_alone(restart: Restart) -> None:
+    assert restart("head, step = torch.nn.LazyLinear(2), 0", "step = 5")["step"] == 5
+
+
 def test_variable_that_cannot_be_restored_is_named(restart: Restart) -> None:
     with pytest.raises(ConfigError, match=r"the variable `state\['lock'\]` of the module script cannot be restored"):
         restart("state = {}", "state['lock'] = threading.Lock()")

@@ -329,4 +329,6 @@ def _name_opaque(value: Any) -> str | int | None:
         return f"{value.__module__}.{value.__qualname__}"
     if issubclass(cls, Enum | torch.dtype | torch.device):
         return str(value)
-    return value._version if issubclass(cls, Tensor) and not value.is_inference() else None
+    if not issubclass(cls, Tensor) or nn.parameter.is_lazy(value):
+        return None
+    return None if value.is_inference() else int(value._version)
