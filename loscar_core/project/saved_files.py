@@ -80,10 +80,12 @@ class FileJournal:
 
     Attributes:
         writes: The files by name, in the order of their first writes.
+        touched: The names of those that this process has written.
     """
 
     def __init__(self, project: Path, directory: Path, suffix: str) -> None:
         self.writes: dict[str, FirstWrite] = {}
+        self.touched: set[str] = set()
         self._project = project
         self._journal = directory / f"{JOURNAL_FILE}{suffix}.jsonl"
         self._store = directory / f"{SAVED_DIR}{suffix}"
@@ -99,6 +101,7 @@ class FileJournal:
 
     def add(self, name: str, *, appends: bool) -> None:
         """Record that the script is about to change a file."""
+        self.touched.add(name)
         # A loader's process writes at most a cache. What the script saves after an error is not written again.
         if name in self.writes or os.getpid() != self._pid or sys.exc_info()[1] not in (None, self._handled_error):
             return
@@ -139,17 +142,14 @@ class FileJournal:
         saved: SavedFiles,
         open_files: Mapping[str, list[IO[Any]]],
         find_backup: Callable[[str], Path],
-        is_shared: Callable[[str, int], bool],
-        *,
-        only_logs: bool,
+        is_left_alone: Callable[[str, int], bool],
     ) -> list[str]:
         """Give the files the content that they had in a snapshot, and return the names of those that now have it.
 
         Args:
             open_files: The script's open files by name, whose buffers are empty.
             find_backup: Returns the path of the backup that a file may have received before the script's start.
-            is_shared: Returns whether others have written to a file, which had the given size in the snapshot.
-            only_logs: Whether to leave the files alone that are neither open nor appended to.
+            is_left_alone: Returns whether a file, which had the given size in the snapshot, must stay as it is.
 
         Raises:
             OSError: If a file cannot be written.
@@ -158,10 +158,8 @@ class FileJournal:
         for index, (name, write) in enumerate(list(self.writes.items())):
             path, content = (self._project / name).resolve(), saved["contents"].get(name)
             is_open, is_later = name in open_files, index >= saved["num_written"]
-            if only_logs and not (is_open or write.appends):
-                continue
             size = read_size(content) if content else write.size if is_later else None
-            if is_shared(name, size or 0) or (is_open and name.endswith(COMPRESSED_SUFFIXES)):
+            if is_left_alone(name, size or 0) or (is_open and name.endswith(COMPRESSED_SUFFIXES)):
                 continue
 
             if content is not None:

@@ -196,7 +196,8 @@ def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine) -> 
     assert "Resuming run-1" in resumed.err
     assert re.search(r"micro-batches: about \d+ trained$", resumed.err, re.MULTILINE)
     assert resumed.wait_for_join_url() == first_url
-    assert how == "sigkill" or len(desktop.result()["computed"]) <= 2 * STEPS - 10
+    assert len(desktop.result()["computed"]) == 2 * STEPS  # The script has got its list back.
+    assert how in ("sigkill", "exception") or "repeats the steps" not in resumed.err
     assert_same_model(desktop.result())
 
 

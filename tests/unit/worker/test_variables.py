@@ -36,8 +36,8 @@ class Script:
         torch.save(self._state.save(lambda _: False), file)
         return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
-    def restore(self, saved: SavedVariables) -> dict[str, Any]:
-        self._state.restore(saved, torch.device("cpu"), has_same_start=True)
+    def restore(self, saved: SavedVariables, *, has_same_start: bool = True) -> dict[str, Any]:
+        self._state.restore(saved, torch.device("cpu"), has_same_start=has_same_start)
         return self.variables
 
 
@@ -104,6 +104,14 @@ def test_samples_that_refer_to_their_owner_are_data(monkeypatch: pytest.MonkeyPa
 
 def test_module_that_is_not_initialized_yet_is_left_alone(restart: Restart) -> None:
     assert restart("head, step = torch.nn.LazyLinear(2), 0", "step = 5")["step"] == 5
+
+
+def test_script_from_its_own_checkpoint_keeps_its_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    saved = Script("limit, patience = 10, 0", monkeypatch).save()
+    resumed = Script("limit, patience = 20, 2", monkeypatch)
+    resumed.run("patience += 1")
+    restored = resumed.restore(saved, has_same_start=False)
+    assert (restored["limit"], restored["patience"]) == (20, 0)
 
 
 def test_variable_that_cannot_be_restored_is_named(restart: Restart) -> None:

@@ -268,7 +268,7 @@ class Continuation:
         self._files.close()
         if self._pending is not None:
             with suppress(OSError):
-                self._files.restore(self._pending["files"], only_logs=self.lacks_results)
+                self._files.restore(self._pending["files"], only_logs=self.lacks_results, only_touched=True)
                 self._files.drop_backups(repeats_later_steps=False)
 
     def _record_company(self, alone_since: float) -> None:

@@ -80,8 +80,13 @@ class ScriptFiles:
     def to_name(self, path: str) -> str:
         return self._record.to_name(path)
 
-    def restore(self, saved: SavedFiles, *, only_logs: bool) -> None:
-        """Put the saved files back, or only those that are open or appended to. Raises OSError."""
+    def restore(self, saved: SavedFiles, *, only_logs: bool, only_touched: bool = False) -> None:
+        """Put the saved files back. Raises OSError.
+
+        Args:
+            only_logs: Whether to restore only the files that are open or appended to.
+            only_touched: Whether to restore only those that this process has written or removed.
+        """
         record, times = self._record, find_training_times(self._record.state_root)
 
         def is_shared(name: str, size: int) -> bool:
@@ -93,9 +98,14 @@ class ScriptFiles:
                 return False
             return not any(start <= status.st_mtime <= end for start, end in times)
 
+        def is_left_alone(name: str, size: int) -> bool:
+            is_log = name in open_files or self._journal.writes[name].appends
+            is_touched = name in self._journal.touched or not (record.project / name).exists()
+            return (only_logs and not is_log) or (only_touched and not is_touched) or is_shared(name, size)
+
         with self._watcher.paused():
             open_files = self._flush_open_files(self._journal.writes)
-            names = self._journal.restore(saved, open_files, self._find_backup, is_shared, only_logs=only_logs)
+            names = self._journal.restore(saved, open_files, self._find_backup, is_left_alone)
         self._restored = {name: saved["contents"].get(name) for name in names}
 
     def drop_backups(self, *, repeats_later_steps: bool) -> None:

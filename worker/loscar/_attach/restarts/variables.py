@@ -119,16 +119,16 @@ class ScriptVariables:
         self._find_roots = find_roots
         self._list_weights = list_weights
         self._list_excluded = list_excluded
-        self._first: Inventory | Exception
+        self._first: Inventory | str  # Or the reason why it cannot be taken.
         try:
             self._first = self._take_inventory(None)
         except Exception as error:  # A script that cannot be examined can still train, without snapshots.
-            self._first = error.with_traceback(None)
+            self._first = repr(error)
 
     @property
     def _baseline(self) -> Inventory:
-        if isinstance(self._first, Exception):
-            raise cannot_continue_error(f"its variables cannot be examined: {self._first!r}")
+        if isinstance(self._first, str):
+            raise cannot_continue_error(f"its variables cannot be examined: {self._first}")
         return self._first
 
     def _take_inventory(self, baseline: Inventory | None) -> Inventory:
@@ -170,11 +170,14 @@ class ScriptVariables:
             for text in (saved["changes"], saved["constants"])
         )
         # The user may have edited a setting. But a directory that is named after the time has the earlier results.
-        kept = {place: r for place, r in constants.items() if isinstance(r.data, str) or not has_same_start}
+        live, baseline = self._take_inventory(self._baseline), self._baseline.records
+        kept = {place: record for place, record in constants.items() if isinstance(record.data, str)}
+        if not has_same_start:  # A counter in the script's own checkpoint may have returned to its first value.
+            kept |= {place: r for place, r in constants.items() if live.records.get(place) != baseline.get(place)}
         restorer = Restorer(
-            self._baseline.records | kept | changes,
+            baseline | kept | changes,
             dict(zip(changes, saved["arrays"], strict=False)),
-            self._take_inventory(self._baseline),
+            live,
             self._list_weights(),
             device,
         )

@@ -32,7 +32,7 @@ from loscar._sync.splitting.split_optimizers import SavePlan
 from loscar._sync.worker import Worker
 from loscar._torch.indexing import find_stride
 from loscar._torch.shadow_weights import is_schedule_free
-from loscar_core.errors import UnreadableFileError
+from loscar_core.errors import LoscarError, UnreadableFileError
 from loscar_core.project.earlier_files import record_training_start
 from loscar_core.project.file_watcher import unwatched
 from loscar_core.project.script_report import (
@@ -186,7 +186,8 @@ class LocalState:
             self._write(value, self._path(kind), is_rescued=kind != TRAINER_RESULTS)
         except Exception as error:
             if not self._has_warned:
-                log.warning("cannot save %s (%s); set %s to change its directory", kind, error, STATE_DIR_ENV_VAR)
+                advice = "" if isinstance(error, LoscarError) else f"; set {STATE_DIR_ENV_VAR} to change its directory"
+                log.warning("cannot save %s (%s)%s", kind, str(error), advice)
             self._has_warned = True
 
     def _write(self, value: object, path: Path, *, is_rescued: bool) -> None:

@@ -25,6 +25,7 @@ from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
 from loscar_core.split_work.loop_comparison import OTHER_SAMPLES
 from loscar_core.split_work.micro_batches import (
     MAX_MICRO_BATCHES_PER_STEP,
+    MAX_PASS_S,
     MAX_PROBED_DATASETS,
     MAX_REPORTED_SETTINGS,
     MAX_TICK,
@@ -397,9 +398,9 @@ class WorkSplitter:
             steps_per_group=self._settings.steps_per_group,
             num_ranks=self._num_ranks,
             samples_per_step=self._settings.samples_per_step,
-            compute_s=self.timer.compute_s,
+            compute_s=min(max(0.0, self.timer.compute_s), MAX_PASS_S),
             num_timed=self.timer.computed.num_timed,
-            skip_s=self.timer.skipped.mean_s,
+            skip_s=min(max(0.0, self.timer.skipped.mean_s), MAX_PASS_S),
             busy_s=self.timer.current_pass_s,
             num_prefetched=self._num_prefetched,
             has_ended=self._sync.stats.draining and not self._is_interrupted,
