@@ -488,7 +488,7 @@ def test_script_that_fails_after_training_loses_no_file_in_its_next_start(deskto
     assert desktop.launch().wait(WAIT_S) == 1
     (desktop.directory / "fixed").touch()
     expect_success(resumed := desktop.launch())
-    assert resumed.err.count("start anew") == 1
+    assert "start anew" not in resumed.err
     (copies,) = re.findall(r"copies are in (.*)", resumed.err)
     assert Path(copies, "log.txt").read_text() == "true curve"
     assert not list(desktop.directory.glob(".loscar/run-1/state-*/*.pt"))
