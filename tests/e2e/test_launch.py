@@ -18,7 +18,7 @@ import torch
 from safetensors.torch import load_file
 
 from loscar_cli.run_dir.reader import read_statuses
-from loscar_core.errors import ConfigError, ConnectError, PortInUseError, ResourceError
+from loscar_core.errors import ConfigError, ConnectError, PortInUseError
 from loscar_server.checkpoint import read_checkpoint
 from tests.harness.paths import ROOT
 from tests.harness.processes.commands import Process, Processes, alive, descendants, wait_until
@@ -297,8 +297,10 @@ def test_checkpoint_that_cannot_be_written_is_reported_on_the_terminal(desktop: 
     (desktop.directory / ".loscar/run-1/checkpoints").rename(desktop.directory / "moved")
     launch.wait_for_output("warning: no checkpoint could be written", WAIT_S)
     os.killpg(launch.pid, signal.SIGINT)
-    assert launch.wait(WAIT_S) == ResourceError.exit_code
-    assert "the latest progress of run run-1 is not in" in launch.err
+    launch.wait_for_output("Ctrl+C gives up the steps", WAIT_S)
+    os.killpg(launch.pid, signal.SIGINT)
+    assert launch.wait(WAIT_S) == 128 + signal.SIGINT
+    assert "run-1 has no checkpoint, so its" in launch.err
     assert "Saved" not in launch.err
 
 

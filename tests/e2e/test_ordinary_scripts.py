@@ -306,11 +306,12 @@ for epoch, metric in enumerate([5, 4, 4, 4, 3, 3, 3, 3]):
 model.eval()
 report(rates=rates)
 """
+PLATEAU_RATES = [0.01] * 3 + [0.005] * 3 + [0.0025] * 2
 
 
 def test_all_machines_follow_the_main_workers_plateau_scheduler(machines: Machines) -> None:
     first, second = machines.train_together(PLATEAU)
-    assert first["rates"] == [0.01] * 3 + [0.005] * 3 + [0.0025] * 2
+    assert first["rates"] == PLATEAU_RATES
     assert second["rates"][:-1] == first["rates"][:-1]  # The run may finish before the last call.
 
 
@@ -321,7 +322,7 @@ def test_continued_run_keeps_the_rate_of_its_plateau_scheduler(machines: Machine
     assert machines.launch(PLATEAU).wait(WAIT_S) == 130
     launch = machines.launch(PLATEAU)
     assert launch.wait(WAIT_S) == 0, launch.err
-    assert json.loads((machines.main / "results.json").read_bytes())["rates"][-2] == 0.005
+    assert json.loads((machines.main / "results.json").read_bytes())["rates"] == PLATEAU_RATES
 
 
 EARLY_STOP = """

@@ -156,10 +156,6 @@ def test_ctrl_c_ends_a_run_and_all_of_its_processes(processes: Processes, tmp_pa
 def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m")
     run.wait_for_output("w0 joined run")  # The run starts only with both workers.
-    children = wait_for_children(run, 3)
-    _, second_worker = sorted((c for c in children if "server" not in c.cmdline()), key=lambda c: c.pid)
-    second_worker.kill()
-    run.wait_for_output("exited with status 137: it was killed by SIGKILL")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
     def last() -> dict[str, Any]:
@@ -170,6 +166,12 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
         return int(last()["round"])
 
     wait_until(lambda: metrics.exists() and metrics.read_text().endswith("\n"), "a status is recorded")
+    wait_until(lambda: [bool(member["steps"]) for member in last()["members"]] == [True, True], "both workers train")
+    children = wait_for_children(run, 3)
+    workers = (child for child in children if "server" not in child.cmdline())
+    _, second_worker = sorted(workers, key=lambda child: (child.create_time(), child.pid))  # The IDs wrap around.
+    second_worker.kill()
+    run.wait_for_output("exited with status 137: it was killed by SIGKILL")
     before = last_round()
     wait_until(lambda: last_round() >= before + 3, "rounds advance")
     assert [d["reason"] for d in last()["departures"]] == ["stream-closed"]
