@@ -144,11 +144,16 @@ def crew(tmp_path: Path) -> Iterator[AuditedWorkers]:
 
 
 @pytest.fixture
-def no_earlier_optimizers(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def no_earlier_optimizers(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[None]:
     """Keep `loscar.attach`, which joins the models of all live optimizers, from finding those of earlier tests.
 
     All existing objects are frozen and stay so, which also spares `attach` several searches of a very large heap.
+    Likewise, the script's variables include neither those of pytest's processes nor those of all other test modules.
     """
+    from loscar._attach.restarts import variables
+
+    own_modules = request.module.__name__, "tests.harness.scripts."
+    monkeypatch.setattr(variables, "is_script_scope", lambda scope: str(scope.get("__name__")).startswith(own_modules))
     unfreeze = gc.unfreeze
     gc.freeze()
     monkeypatch.setattr(gc, "unfreeze", lambda: None)
