@@ -80,6 +80,7 @@ for inputs in torch.randn(30, 4, 2):
     model(inputs).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
+model.eval()
 if loscar.is_main_worker():
     torch.save("this run", "best.pt")
     os.makedirs("out/final")

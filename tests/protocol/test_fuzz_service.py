@@ -63,6 +63,7 @@ FLAGS = [
     "--recovery-timeout",
     "0s",
 ]
+FLAGS += ["--worker-timeout", "3m"]  # The honest worker sends no heartbeats while Hypothesis prepares its examples.
 FLAGS += ["--log-level", "warning", "--wire-dtype", "float32"]
 NUM_CLIENTS = 120
 MAX_MEMORY_GROWTH_BYTES = 4 << 20
