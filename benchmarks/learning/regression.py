@@ -53,8 +53,10 @@ def simulate_short_race(seed: int) -> float:
     return _simulation.simulate_race((1, 1, 1, 0.5), seed, duration_s=12.0, text=generate_text())
 
 
+LONG_CASE = "16,800 steps on three machines"
+
 CASES: dict[str, Callable[[int], float]] = {
-    "16,800 steps on three machines": partial(simulate, "long_mlp", machines=3, run_s=2800, link=long_runs.LINK),
+    LONG_CASE: partial(simulate, "long_mlp", machines=3, run_s=2800, link=long_runs.LINK),
     "GPT on eight machines": partial(simulate, "gpt", machines=8, run_s=80, rate=0.25),
     "Accumulation on eight machines": partial(simulate, "quickstart", machines=8, run_s=80, rate=0.25),
     "SGD at a high rate on four machines": partial(simulate, "teacher+sgd+constant", machines=4, run_s=40, rate=4),

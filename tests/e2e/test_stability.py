@@ -13,10 +13,12 @@ from benchmarks.learning import _scripts
 from benchmarks.learning._runs import FLEETS, train
 from benchmarks.learning._simulation import simulate, train_data_parallel
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("recipe", ["teacher+sgd+constant", "teacher+rmsprop_momentum+constant"])
+@pytest.mark.parametrize(
+    "recipe", [pytest.param("teacher+sgd+constant", marks=pytest.mark.ci), "teacher+rmsprop_momentum+constant"]
+)
 def test_second_machine_does_not_harm_a_script_with_a_high_rate(
     recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -28,6 +30,7 @@ def test_second_machine_does_not_harm_a_script_with_a_high_rate(
     assert together["loss"] <= 1.05 * alone
 
 
+@pytest.mark.ci
 def test_real_run_agrees_with_its_simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At this low rate, the loss shows how far the run has moved the model, and has little noise."""
     monkeypatch.setenv("PYTHONPATH", os.environ["PYTHONPATH"])

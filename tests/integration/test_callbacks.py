@@ -111,6 +111,8 @@ def second_worker(server: Server, model: nn.Module, net: Net, step_s: float = 0.
 
 
 SERVER_FLAGS = ["--density", "0.5", "--local-steps", "2"]
+NO_WAIT_FOR_RESTART = ["--recovery-timeout", "1s"]
+"""Otherwise the run's end waits a minute for a worker that has failed."""
 
 
 # --- Lightning ----------------------------------------------------------------------------------------------
@@ -307,7 +309,7 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
 def test_lightning_reports_an_exception_to_the_server(processes: Processes, lightning: Any, tmp_path: Path) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
-    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", *NO_WAIT_FOR_RESTART)
     module = lightning_net(lightning)
     module.inner.fails_at = 20
     saver = lightning.callbacks.ModelCheckpoint(tmp_path / "saved", filename="failed", save_on_exception=True)
@@ -523,7 +525,7 @@ def test_huggingface_stops_early_with_its_best_model(processes: Processes, huggi
 def test_huggingface_reports_an_exception_to_the_server(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
-    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", *NO_WAIT_FOR_RESTART)
     model = Net()
     model.fails_at = 20
     callback = LoscarCallback(server.address, name="inside")

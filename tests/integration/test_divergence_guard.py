@@ -43,7 +43,9 @@ class Loop:
 
 def run_pair(processes: Processes, steps: int, after_step: Callable[[Loop, int], None]) -> tuple[Loop, str]:
     """Train two workers with a round every fourth step. Return the first, which calls `after_step`, and the log."""
-    server = processes.server("--min-workers", "2", "--local-steps", "4", "--overlap-steps", "0", "--linger", "0s")
+    # Some tests let the first worker fail, for whose restart the other one would wait a minute.
+    waits = "--linger", "0s", "--recovery-timeout", "1s"
+    server = processes.server("--min-workers", "2", "--local-steps", "4", "--overlap-steps", "0", *waits)
 
     def work(index: int) -> Loop:
         loop = Loop(index)

@@ -45,8 +45,7 @@ def assert_continued(hosts: SshHosts, arguments: str, tolerance: float = 1e-4) -
     torch.testing.assert_close(actual["3.weight"], expected["3.weight"], rtol=0, atol=tolerance)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("version", LAUNCH_FORMATS)
+@pytest.mark.parametrize("version", [pytest.param(LAUNCH_FORMATS[0], marks=pytest.mark.ci), *LAUNCH_FORMATS[1:]])
 def test_paused_run_continues_on_its_main_host(version: int, hosts: SshHosts) -> None:
     restore(hosts, version)
     first_epoch = (hosts.project / "epoch-0.pt").read_bytes()

@@ -404,7 +404,7 @@ def test_starved_stage_is_invalid_and_does_not_blame_the_server(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
 def test_interrupted_test_keeps_its_finished_stages(loadtest: Start, tmp_path: Path, number: signal.Signals) -> None:
     process = loadtest("--workers", "1,2", "--link", "none;10s")
     wait_until(lambda: "stage 2 of 2" in process.err, "the progress shows the second stage")
