@@ -46,7 +46,10 @@ RULES: dict[str, tuple[Callable[[], None], AbstractContextManager[object]]] = {
     "reserved weight": (late_update, patch.object(step_tracker, "RESERVED_SWEEPS", 0.0)),
     "lowest speed": (false_count, patch.object(weighting, "MIN_RELATIVE_WORKER_SPEED", 0.0)),
     "rare rows": (partial(own_rows, "default"), patch.object(rare_rows, "MAX_UNTRAINED_RATIO", -1.0)),
-    "decaying rows": (partial(own_rows, "weight decay"), patch.object(rare_rows, "MIN_DECAYING_ROW", 10**9)),
+    "decaying rows": (
+        partial(own_rows, "weight decay and weights by speed"),
+        patch.object(rare_rows, "MIN_DECAYING_ROW", 10**9),
+    ),
     "fade-in": (outage, patch.object(weighting, "SHORT_UPDATE_STEPS", 10**9)),
     "momentum": (persisting_updates, patch.object(weighting, "MAX_FLEET_GAIN", 1)),
     "momentum of one worker": (one_worker, patch.object(weighting, "MIN_MOMENTUM_GAIN", 1.0)),

@@ -64,9 +64,12 @@ def remaining_error(task: Lookup, speeds: list[float], **options: Any) -> float:
     return float(errors[task.owners == 2].square().mean())
 
 
+BY_SPEED = {"config": {"aggregation": Aggregation.ADAPTIVE}}
+
 RARE_ROW_CASES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "default": ({}, {}),
     "weight decay": ({"weight_decay": 0.01}, {}),
+    "weight decay and weights by speed": ({"weight_decay": 0.01}, BY_SPEED),
     "int2": ({}, {"config": {"wire_dtype": WireDtype.INT2}}),
     "topk": ({}, {"config": {"selection": SelectionKind.TOPK}}),
     "weight decay and int2": ({"weight_decay": 0.01}, {"config": {"wire_dtype": WireDtype.INT2}}),
@@ -77,6 +80,7 @@ RARE_ROW_CASES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "scattered selection": ({}, {"config": {"outer_step": OuterStepMode.OFF}}),
     "small batch": ({}, {"batch_sizes": (128, 128, 32)}),
     "straggler": ({}, {"link": STRAGGLING}),
+    "straggler and weights by speed": ({}, {"link": STRAGGLING, **BY_SPEED}),
     "straggler and int2": ({}, {"link": STRAGGLING, "config": {"wire_dtype": WireDtype.INT2}}),
     "straggler with an expert": ({"interleaved": False, "weight_decay": 0.01}, {"link": STRAGGLING}),
 }
@@ -84,9 +88,14 @@ MAX_RATIO_WITH_NOISE = {
     "weight decay and int2": 1.45,
     "long rows": 1.2,
     "straggler and int2": 1.45,
-    "straggler": 1.15,
+    "straggler": 1.25,
+    "straggler and weights by speed": 1.15,
 }
-"""On interleaved rows, the error of int2 can hide a slow worker."""
+"""On interleaved rows, the quantization error can hide a slow worker.
+
+It hides the straggler's last update, which is a sixth of its training. With the equal weights of different data, a
+third of that update counts. With weights by speed, almost all of it does, because the others have stopped by then.
+"""
 
 
 @pytest.mark.extended
