@@ -42,14 +42,18 @@ class Processor:
         self._free_at_s = 0.0
         self._num_queued = 0
 
-    def submit(self, duration_s: float, on_done: Callable[[], None]) -> None:
-        """Call `on_done` after all earlier tasks and `duration_s` seconds, or right now if that takes no time."""
+    def submit(self, duration_s: float, on_done: Callable[[], None], head_start_s: float = 0.0) -> None:
+        """Call `on_done` after all earlier tasks and `duration_s` seconds, or right now if that takes no time.
+
+        Args:
+            head_start_s: Seconds ago at which the task could have begun.
+        """
         if duration_s == 0 and self._num_queued == 0:
             on_done()
             return
-        self._free_at_s = max(self._free_at_s, self._events.now) + duration_s
+        self._free_at_s = max(self._free_at_s, self._events.now - head_start_s) + duration_s
         self._num_queued += 1
-        self._events.call_at(self._free_at_s, partial(self._finish, on_done))
+        self._events.call_at(max(self._events.now, self._free_at_s), partial(self._finish, on_done))
 
     def _finish(self, on_done: Callable[[], None]) -> None:
         self._num_queued -= 1

@@ -3,6 +3,9 @@
 A message waits for its sender's CPU, then for the link, and then for its receiver's CPU. As in real processes, the
 server works on one bucket while others are in flight, but a worker encodes its whole contribution before it sends the
 first message, and merges the aggregate after the commit. Each of the two takes half of the worker's CPU time.
+
+With a payload scale, one bucket may stand for many of a real run. The server and the downlinks would have handled most
+of those while the others were still being uploaded, so both get a head start.
 """
 
 from __future__ import annotations
@@ -12,10 +15,18 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from loscar_core.errors import LinkPendingError, LoscarError, SlowLinkError
 from loscar_core.protocol.link_speed import LinkSpeed
-from loscar_core.protocol.messages import Commit, Contribution, HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import (
+    AggregateChunk,
+    Commit,
+    Contribution,
+    HeartbeatReply,
+    ServerMessage,
+    WorkerMessage,
+)
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import indexer_size
@@ -33,6 +44,17 @@ FRAME_BYTES = 14
 """Bytes that HTTP/2 and gRPC add to each message."""
 
 RECONNECT_DELAY_S = 0.25
+
+
+class _Pipeline(NamedTuple):
+    """The number of real buckets for which a contribution's message stands, and the duration of its upload."""
+
+    num_buckets: int = 1
+    upload_s: float = 0.0
+
+    def head_start_s(self, duration_s: float = math.inf) -> float:
+        """Return how much of a later stage, which takes up to `duration_s`, can overlap the upload."""
+        return (1 - 1 / self.num_buckets) * min(duration_s, self.upload_s)
 
 
 class SimulatedNetwork:
@@ -67,6 +89,7 @@ class SimulatedNetwork:
         self._streams: dict[int, SimulatedWorker] = {}
         self._peer_ids = itertools.count(1)
         self._next_tick_s: float | None = None
+        self._pipeline = _Pipeline()  # Of the message that the server is handling.
 
     def connect(self, worker: SimulatedWorker) -> None:
         """Open a new stream for `worker` and send its `Hello`."""
@@ -106,6 +129,7 @@ class SimulatedNetwork:
         if worker.peer is None:
             return
         encode_s = aggregate_s = 0.0
+        num_buckets = 1
         open_round = worker.session.engine.open_round
         # The whole contribution is charged to its first bucket.
         if isinstance(message, Contribution) and open_round is not None:
@@ -114,7 +138,8 @@ class SimulatedNetwork:
             bucket = open_round.buckets[message.bucket]
             if message.values and not bucket.is_buffer:
                 aggregate_s = bucket.size * (self._server_s_per_value + self._outer_step_share_s(open_round.plan))
-        worker.processor.submit(encode_s, partial(self._upload, worker, worker.peer, message, aggregate_s))
+                num_buckets = math.ceil(bucket.size * self._payload_scale / self._server.limits.sizes.max_bucket_size)
+        worker.processor.submit(encode_s, partial(self._upload, worker, worker.peer, message, aggregate_s, num_buckets))
 
     def _outer_step_share_s(self, plan: RoundPlan) -> float:
         """Return one contributor's share of the CPU seconds per value that the outer step of a round takes."""
@@ -163,7 +188,9 @@ class SimulatedNetwork:
         open_round = worker.session.engine.open_round
         return 0.0 if open_round is None else self._worker_s_per_value * indexer_size(open_round.indexer) / 2
 
-    def _upload(self, worker: SimulatedWorker, peer: int, message: WorkerMessage, aggregate_s: float) -> None:
+    def _upload(
+        self, worker: SimulatedWorker, peer: int, message: WorkerMessage, aggregate_s: float, num_buckets: int
+    ) -> None:
         if worker.peer != peer:
             return
         size = self._wire_size(message, encode_worker_message(message))
@@ -174,15 +201,22 @@ class SimulatedNetwork:
             arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
             self._events.call_at(arrival_s, partial(self._server.on_transfer, peer, arrival_s))
         arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
-        deliver = partial(self._deliver_to_server, peer, message)
-        self._events.call_at(arrival_s, partial(self._server_processor.submit, aggregate_s, deliver))
+        pipeline = _Pipeline(num_buckets, size / (worker.uplink.model.spec.rate_bytes_per_s or math.inf))
+        deliver = partial(self._deliver_to_server, peer, message, pipeline)
+        process = partial(self._server_processor.submit, aggregate_s, deliver, pipeline.head_start_s())
+        self._events.call_at(arrival_s, process)
 
-    def _deliver_to_server(self, peer: int, message: WorkerMessage) -> None:
+    def _deliver_to_server(self, peer: int, message: WorkerMessage, pipeline: _Pipeline) -> None:
         if peer in self._streams:
+            self._pipeline = pipeline
             self.apply_effects(self._server.on_message(peer, message, self._events.now))
+            self._pipeline = _Pipeline()
 
     def _send_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage, size: int) -> None:
-        arrival_s = worker.downlink.send(self._events.now, size)
+        head_start_s = 0.0
+        if isinstance(message, AggregateChunk) and (rate := worker.downlink.model.spec.rate_bytes_per_s):
+            head_start_s = self._pipeline.head_start_s(size / rate)
+        arrival_s = worker.downlink.send(self._events.now - head_start_s, size)
         self._events.call_at(arrival_s, partial(self._on_arrival_at_worker, worker, peer, message))
         if isinstance(message, HeartbeatReply | MicroBatchAssignment):
             return
