@@ -47,6 +47,9 @@ SLOWEST_RATE = 8_000.0
 Without split work, it is enough that this rate suits the run.
 """
 
+SERVER_S_PER_VALUE = 15e-9
+"""CPU time in which an idle server averages one value of two workers (benchmarks/server/cpu_cost.py)."""
+
 CHANGE_FACTOR = 2.0
 """Two rates count as different if one is this many times the other."""
 
@@ -61,6 +64,7 @@ MIN_LATENCY_SAMPLES = 4
 
 LINK_REMEDY = "Use a faster connection, a longer run, or fewer trainable parameters, as with LoRA"
 SERVER_REMEDY = "Run the server on the main worker's machine, as `loscar launch` does without --link"
+CPU_REMEDY = "Use a longer run, or fewer trainable parameters, as with LoRA"
 LENGTH_REMEDY = "It joins once the run has lasted long enough. To decide now, start the run with --steps"
 
 
@@ -160,9 +164,13 @@ def _explain(server: ServerState, measured: Measurements, speed: LinkSpeed) -> s
 
     direction = "upload" if speed.upload_rate < speed.download_rate else "download"
     link, remedy = f"its connection, with {format_rate(speed.rate)} of {direction},", LINK_REMEDY
+    is_cpu_bound = harm is Harm.WORSE_MODEL and _estimate_server_s(server) > outlook.total_s / MIN_AVERAGES_TO_JOIN
+    if is_cpu_bound:
+        link, remedy = "the server's CPU", CPU_REMEDY
+        need = f"{format_duration(_estimate_server_s(server))} for each of at least {MIN_AVERAGES_TO_JOIN} averages"
     if not outlook.is_length_known:
         available, remedy = "the script's length is unknown", LENGTH_REMEDY
-    if (main_rate := _main_worker_rate(server)) < speed.rate:
+    if (main_rate := _main_worker_rate(server)) < speed.rate and not is_cpu_bound:
         link, remedy = f"the main worker's connection, at {format_rate(main_rate)},", SERVER_REMEDY
     return f"it could {effect}: {link} needs {need}, and {available}. {remedy}"
 
@@ -313,6 +321,12 @@ def harmless_rate(server: ServerState) -> float:
     return num_bytes / HARMLESS_S
 
 
+def _estimate_server_s(server: ServerState) -> float:
+    """Return the seconds that the server needs at least for one average of the model."""
+    assert server.layout is not None
+    return SERVER_S_PER_VALUE * server.layout.num_parameters
+
+
 def _measure_link(server: ServerState, record: LinkRecord, own: LinkSpeed, download_bytes: int) -> Measurements:
     """Return what a link's speed means for the run, if the worker lacks `download_bytes` of the global model."""
     assert server.layout is not None
@@ -322,8 +336,10 @@ def _measure_link(server: ServerState, record: LinkRecord, own: LinkSpeed, downl
     # An average has to cross the main worker's link too.
     speed = replace(own, upload_rate=min(own.upload_rate, main_rate))
     round_trips_s = MemoryPolicy.for_model(size, server.limits.sizes).min_sweep_length * speed.rtt_s
+    server_s = _estimate_server_s(server)  # The server averages one bucket while the next is in flight.
     dense = TransferTimes(
-        sweep_s=payload_size(server.config.wire_dtype or WireDtype.INT2, size) / speed.rate + round_trips_s,
+        sweep_s=max(server_s, payload_size(server.config.wire_dtype or WireDtype.INT2, size) / speed.rate)
+        + round_trips_s,
         download_s=download_bytes / speed.download_rate,
         final_s=HARMLESS_S * harmless_rate(server) / speed.rate,
     )
@@ -345,7 +361,7 @@ def _measure_link(server: ServerState, record: LinkRecord, own: LinkSpeed, downl
     # A split run gains nothing if top-k messages have to pass the main worker's link.
     if not _allows_top_k(server) or (splits_work and main_rate < own.rate):
         return measured
-    sweep_s = _estimate_top_k_transfer_s(server, size, speed) + round_trips_s
+    sweep_s = max(server_s, _estimate_top_k_transfer_s(server, size, speed)) + round_trips_s
     download_s = dense.download_s
     if can_start_from_initial_model(server, record):
         dtype = choose_catch_up_dtype(server, record.name, speed)

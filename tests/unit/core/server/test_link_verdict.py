@@ -11,6 +11,7 @@ from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.messages import CatchUp, Commit, Contribution, Heartbeat, OpenRound, Ready, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.coordination import link_verdict
 from loscar_core.server.coordination.link_verdict import READMISSION_DELAY_S, Verdict
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.membership.participation import Participation
@@ -113,6 +114,19 @@ def test_worker_joins_only_if_its_link_suits_the_run(
     assert obstacle in run.ask(up, down).obstacle
     run.hello(2, measures_link=True)
     assert len(run.machine.members) == (1 if obstacle else 2)
+
+
+@pytest.mark.parametrize("selection", [SelectionKind.ALL, None])
+@pytest.mark.parametrize(("total_steps", "may_join"), [(400, False), (600, True)])
+def test_fast_link_gets_no_work_if_the_server_cannot_average_often_enough(
+    selection: SelectionKind | None, total_steps: int, may_join: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The model costs the server as much time as one of a billion parameters: 15 s for each average."""
+    monkeypatch.setattr(link_verdict, "SERVER_S_PER_VALUE", link_verdict.SERVER_S_PER_VALUE * 1e9 / NUM_PARAMETERS)
+    run = with_waiting_worker(total_steps, selection=selection)
+    verdict = run.ask(FAST)
+    assert verdict.may_join == may_join
+    assert ("the server's CPU needs 15" in verdict.obstacle) != may_join
 
 
 def test_script_of_unknown_length_admits_a_slow_link_once_it_has_run_long_enough() -> None:
