@@ -223,6 +223,13 @@ def load_newest_checkpoint(directory: Path) -> NewestCheckpoint | None:
     return None
 
 
+def remove_earlier_checkpoints(directory: Path) -> None:
+    """Delete all checkpoints in `directory` except its newest one."""
+    with contextlib.suppress(OSError):
+        for path in [path for path in _list_checkpoints(directory) if path.parent == directory][1:]:
+            path.unlink()
+
+
 def _list_checkpoints(directory: Path) -> list[Path]:
     """Return the checkpoints, newest first. A rescued one is newer than another of the same round."""
     files = [*SpareDirectory(directory).find("*"), *directory.iterdir()]

@@ -530,3 +530,13 @@ def test_workers_train_behind_the_links_that_their_commands_emulate(processes: P
     members = [member for status in read_statuses(first.directory / ".loscar/run-1") for member in status.members]
     for name, rtt_s in ("near", 0.05), ("far", 0.2):
         assert min(member.rtt_s for member in members if member.name == name and member.rtt_s) > 0.9 * rtt_s
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [pytest.param((), marks=pytest.mark.ci), ("--keep-checkpoints", "10")])
+def test_finished_run_keeps_only_its_last_checkpoint_by_default(desktop: Machine, options: tuple[str, ...]) -> None:
+    launch = desktop.launch(*options)
+    assert launch.wait(WAIT_S) == 0, launch.err
+    *earlier, last = sorted((desktop.directory / ".loscar/run-1/checkpoints").glob("state-*"))
+    assert read_checkpoint(last).finish_reason
+    assert bool(earlier) == bool(options)

@@ -428,9 +428,20 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
             add_final_host_states(run_dir)
         if not args.unattended:
             _announce_end(args, outcome.run, outcome.exit_status, run_dir, local.failure)
+        if not outcome.exit_status and "keep_checkpoints" not in settings:
+            _release_checkpoints(outcome.run, run_dir)
     if not isinstance(workers, ScriptWorkers) and workers.error is not None:
         raise workers.error
     return outcome.exit_status
+
+
+def _release_checkpoints(run: RunStatus, run_dir: Path) -> None:
+    """Keep only the last checkpoint of a run that has succeeded. After a divergence, the user may need others."""
+    from loscar_cli.monitor.run_state import find_run_state
+    from loscar_server.checkpoint import remove_earlier_checkpoints
+
+    if find_run_state(run).name == "finished" and RunDirectory.is_complete(run_dir):
+        remove_earlier_checkpoints(run_dir / "checkpoints")
 
 
 async def _write_results(server: LocalServer, run_dir: Path) -> int:
