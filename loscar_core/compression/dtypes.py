@@ -51,6 +51,11 @@ class WireDtype(Enum):
         return self.codec.itemsize
 
 
+def widest(*dtypes: WireDtype | None) -> WireDtype:
+    """Return the dtype with the most bits. At least one argument must not be None."""
+    return max(filter(None, dtypes), key=lambda dtype: dtype.itemsize)
+
+
 NOISE_FRACTION = {WireDtype.INT4: 0.03, WireDtype.INT2: 0.25}
 """Upper estimate of the mean square of the quantization error, as a fraction of that of the surrounding block."""
 

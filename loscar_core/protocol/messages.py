@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.backports import StrEnum
-from loscar_core.compression.dtypes import Payload
+from loscar_core.compression.dtypes import Payload, WireDtype
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
 from loscar_core.protocol.config import RunConfig
@@ -195,7 +195,7 @@ class Contribution:
         number: Count of the worker's contributions, including this one. A `CatchUp` refers to the update by it.
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
-        values: Values in the round's wire dtype, with their indices in a top-k round, or float32 for buffers.
+        values: The encoded changes, with their indices in a top-k round, or float32 for buffers.
         checksum: `RoundPlan.checksum` as the worker computed it.
         local_steps: Optimizer steps since the worker's previous contribution.
         overlap_steps: Optimizer steps between the previous contribution and its merge.
@@ -211,6 +211,7 @@ class Contribution:
         is_leaving: Whether the worker takes no more steps, and no final round will collect a deferred update.
         has_averaged_momentum: Whether the worker's optimizers average their gradients, as Adam does.
         is_quarantined: Whether a server has discarded the worker's recent updates, so that its successor does so too.
+        wire_dtype: Dtype of the parameters in `values`, or None for `RoundPlan.wire_dtype`.
     """
 
     number: int
@@ -232,6 +233,7 @@ class Contribution:
     is_leaving: bool = False
     has_averaged_momentum: bool = False
     is_quarantined: bool = False
+    wire_dtype: WireDtype | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -638,6 +640,7 @@ class HeartbeatReply:
         is_discarded: Whether the divergence guard discards the worker's updates, so that its steps do not count.
         min_step_s: Seconds that each step should take at least, so that the worker's loop lasts as long as the run.
         data_are_alike: Whether the server has found the workers' data alike, so that local models are near the run's.
+        upload_dtype: A wider dtype than the plans ask for, for which the worker's link has room, or None.
     """
 
     timestamp_ns: int
@@ -648,6 +651,7 @@ class HeartbeatReply:
     is_discarded: bool = False
     min_step_s: float = 0.0
     data_are_alike: bool = False
+    upload_dtype: WireDtype | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
 from itertools import takewhile
 
-from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.dtypes import WireDtype, widest
 from loscar_core.compression.encoded_vector import EncodedVector, SparseVector
 from loscar_core.compression.sparse import estimate_payload_size
 from loscar_core.protocol.buckets import Bucket, make_buckets
@@ -94,8 +94,10 @@ class RoundPlan:
     Attributes:
         round: Number of the round, starting at 1.
         count: Number of selected coordinates. It is 0 for `RoundKind.END`.
+        wire_dtype: Dtype of the aggregate.
         has_large_buckets: Whether the buckets are as large as possible, so that a small round is a single message.
         top_k: Most values that a worker may send in the top-k encoding, or 0 if the round's messages are dense.
+        upload_dtype: A narrower dtype than `wire_dtype` for the contributions, or None.
     """
 
     round: int
@@ -105,19 +107,31 @@ class RoundPlan:
     wire_dtype: WireDtype
     has_large_buckets: bool = False
     top_k: int = 0
+    upload_dtype: WireDtype | None = None
 
     def __hash__(self) -> int:
         return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
 
     def equals_except_round(self, other: RoundPlan) -> bool:
-        """Return whether two rounds can belong to one sweep. Their numbers, their buckets and k may differ."""
+        """Return whether two rounds can belong to one sweep. Their numbers, buckets, k and uploads may differ."""
         same_kind = self.kind is other.kind and self.selection is other.selection
         return same_kind and self.wire_dtype is other.wire_dtype and self.count == other.count
 
     @property
+    def contribution_dtype(self) -> WireDtype:
+        """Dtype of the contributions, except for those of workers whose links have room for a wider one."""
+        return self.upload_dtype or self.wire_dtype
+
+    @property
     def contribution_bytes(self) -> int:
-        """Payload size of one worker's parameter values. With top-k, it is an estimate."""
-        return estimate_payload_size(self.wire_dtype, self.count, self.top_k)
+        """Payload size of one worker's parameter values in that dtype. With top-k, it is an estimate."""
+        return estimate_payload_size(self.contribution_dtype, self.count, self.top_k)
+
+    def with_reply_dtype(self, dtype: WireDtype | None) -> RoundPlan:
+        """Return this plan with a dense aggregate of at least `dtype`, and with unchanged contributions."""
+        if self.top_k or widest(self.wire_dtype, dtype) is self.wire_dtype:
+            return self
+        return replace(self, wire_dtype=widest(dtype), upload_dtype=self.contribution_dtype)
 
     def top_k_within(self, size: int) -> int:
         """Return the part of `top_k` that corresponds to `size` of the round's coordinates, rounded up."""
@@ -137,9 +151,9 @@ class RoundPlan:
         period = ceil_div(32 * num_values, self.top_k) if self.top_k else ceil_div(num_values, self.count)
         return not self.kind.is_regular or self.round % period == 0
 
-    def make_vector(self, size: int) -> EncodedVector:
-        """Return a vector of `size` zeros that accepts the payloads of this round."""
-        return SparseVector(self.wire_dtype, size) if self.top_k else EncodedVector(self.wire_dtype, size)
+    def make_vector(self, size: int, dtype: WireDtype | None = None) -> EncodedVector:
+        """Return a vector of `size` zeros that accepts this round's aggregate, or its contributions in `dtype`."""
+        return (SparseVector if self.top_k else EncodedVector)(dtype or self.wire_dtype, size)
 
     def indexer(self, seed: int, num_parameters: int) -> Indexer:
         """Return the selected coordinates in ascending order.
@@ -224,7 +238,7 @@ def plan_round(
             min_sweeps = MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL if policy.works_in_ranges else MIN_SWEEPS_FOR_INT4_FINAL
             is_long_run = (round_ - 1) * count > min_sweeps * num_parameters
             narrowest = WireDtype.INT4 if is_long_run else WireDtype.INT8
-            final_dtype = max(wire_dtype, narrowest, key=lambda dtype: dtype.itemsize)
+            final_dtype = widest(wire_dtype, narrowest)
             selection = SelectionKind.ALL if policy.final_round_count == num_parameters else SelectionKind.RANGE
             return RoundPlan(round_, RoundKind.FINAL, selection, policy.final_round_count, final_dtype)
         return make_end_of_run_plan(round_)

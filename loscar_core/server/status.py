@@ -268,9 +268,8 @@ class RunStatus:
     )
     top_k: int = status_field(0, "Most index/value pairs that a worker sends in the open round; 0 if it is dense.")
     top_k_workers: tuple[str, ...] = status_field((), "Names of the workers that have sent top-k messages.")
-    wire_dtype: str = status_field(
-        "", "Dtype in which the open round sends values; empty if no round is open.", "wire dtype"
-    )
+    wire_dtype: str = status_field("", "Dtype of the open round's average; empty if no round is open.", "wire dtype")
+    upload_dtype: str = status_field("", "Dtype in which the slowest link sends its part; empty if no round is open.")
     sync_interval_s: float = status_field(
         0.0, "Seconds from the opening of an ordinary round until the workers contribute.", "sync interval"
     )
@@ -433,6 +432,7 @@ def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> R
         top_k=plan.top_k,
         density=plan.count / replica.vector.size,
         wire_dtype=plan.wire_dtype.value,
+        upload_dtype=plan.contribution_dtype.value,
         round_open_s=now - aggregator.opened_s,
     )
 

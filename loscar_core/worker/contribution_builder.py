@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, RunningStatistics, diff_buffers
@@ -77,6 +78,7 @@ class ContributionBuilder:
         bytes_up: Payload bytes of all contributions.
         loss, first_loss, num_edits, is_leaving, is_quarantined: These fields of the next contribution.
         has_unknown_momentum, has_averaged_momentum: Its fields that describe the optimizers.
+        upload_dtype: The latest `HeartbeatReply.upload_dtype`.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
@@ -94,6 +96,7 @@ class ContributionBuilder:
         self.has_averaged_momentum = False
         self.is_leaving = False
         self.is_quarantined = False
+        self.upload_dtype: WireDtype | None = None
         self.script_steps: list[int] = []
 
     def build(
@@ -124,7 +127,7 @@ class ContributionBuilder:
         buffers = self._statistics.without_resets(buffers, replica.buffers)
         buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
-            record = open_round.contribute(values, buffer_changes, number)
+            record = open_round.contribute(values, buffer_changes, number, self.upload_dtype)
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
         first = replace(

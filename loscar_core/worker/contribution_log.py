@@ -53,7 +53,7 @@ class ContributionRecord:
         return self._encoded_values(self.included_mask) if has_parameters else None
 
     def _encoded_values(self, mask: int) -> EncodedVector:
-        vector = self.plan.make_vector(indexer_size(self.indexer))
+        vector = self.plan.make_vector(indexer_size(self.indexer), self.messages[0].wire_dtype)
         for message in self.messages:
             bucket = self.buckets[message.bucket]
             if not bucket.is_buffer and mask >> bucket.index & 1:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from loscar_core.compression.dtypes import Payload, encode, require_finite
+from loscar_core.compression.dtypes import Payload, WireDtype, encode, require_finite, widest
 from loscar_core.compression.sparse import encode_sparse, select_largest
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.bitmaps import has_bit
@@ -64,18 +64,24 @@ class WorkerRound:
 
     # --- Contribution ---------------------------------------------------------------------------------------
 
-    def contribute(self, delta: Floats | None, buffers: Floats | None, number: int = 0) -> ContributionRecord:
+    def contribute(
+        self, delta: Floats | None, buffers: Floats | None, number: int = 0, own_dtype: WireDtype | None = None
+    ) -> ContributionRecord:
         """Encode this worker's contribution as one message per bucket, and return its record.
 
         Args:
             delta: Local minus global model at `indexer`, which the messages may share; None for no progress.
             buffers: Changed buffer values from `diff_buffers`, or None to send none.
             number: Count of the worker's contributions, including this one.
+            own_dtype: A dtype for which this worker's link has room, or None.
 
         Raises:
             NonFiniteError: If `delta` contains NaN or infinity.
         """
-        template = Contribution(number, self.plan.round, 0, b"", self.checksum)
+        plan = self.plan
+        dtype = plan.wire_dtype if plan.top_k else widest(plan.contribution_dtype, own_dtype)
+        named_dtype = None if dtype is plan.wire_dtype else dtype
+        template = Contribution(number, plan.round, 0, b"", self.checksum, wire_dtype=named_dtype)
         try:
             record = self._encode(delta, template)
         except NonFiniteError:  # Describe the entire update in the error, and not only one message.
@@ -98,7 +104,7 @@ class WorkerRound:
                 payload = encode_sparse(largest.within(bucket.start, bucket.stop), self.plan.wire_dtype)
             # The first value usually shows that a bucket has progress, which saves a pass over all of it.
             elif delta is not None and (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
-                payload = encode(delta[bucket.start : bucket.stop], self.plan.wire_dtype)
+                payload = encode(delta[bucket.start : bucket.stop], template.wire_dtype or self.plan.wire_dtype)
             messages.append(replace(template, bucket=bucket.index, values=payload))
         return ContributionRecord(self.plan, self.indexer, self.buckets, tuple(messages))
 

@@ -294,6 +294,7 @@ class WorkerStateMachine:
 
             case HeartbeatReply():
                 self.progress.on_heartbeat_reply(message)
+                self.builder.upload_dtype = message.upload_dtype
                 if message.is_discarded:
                     self.builder.run_steps.reset()
                 return [message]

@@ -145,6 +145,7 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
         "selection": plan.selection.value,
         "count": plan.count,
         "wire_dtype": plan.wire_dtype.value,
+        "upload_dtype": plan.contribution_dtype.value,
         "has_large_buckets": plan.has_large_buckets,
         "top_k": plan.top_k,
     }

@@ -205,7 +205,7 @@ def measure_stage(
         timed_rounds=count_timed_rounds(workers),
         round_s=_find_percentiles(workers),
         coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
-        wire_dtypes=dict(Counter(sample.plan.wire_dtype.value for sample in samples).most_common()),
+        wire_dtypes=dict(Counter(sample.plan.contribution_dtype.value for sample in samples).most_common()),
         bytes_per_contribution=len(servers) * bytes_in / len(samples),
         payload_bytes_per_contribution=payload_bytes,
         bytes_in_per_s=bytes_in / seconds,

@@ -232,7 +232,7 @@ class SyntheticWorker(WorkerStateMachine):
         variant = self.index if plan.top_k else self.index % NUM_NOISE_VARIANTS
         for bucket in plan.buckets(seed, size):
             top_k = plan.top_k * bucket.size // plan.count if plan.top_k else None
-            values = _encode_noise(variant, plan.wire_dtype, bucket.size, top_k) if update_steps else b""
+            values = _encode_noise(variant, plan.contribution_dtype, bucket.size, top_k) if update_steps else b""
             self._round_bytes_up += len(values)
             message = m.Contribution(
                 self._num_sent,
@@ -242,5 +242,6 @@ class SyntheticWorker(WorkerStateMachine):
                 plan.checksum(seed, size),
                 total_steps=steps,
                 update_steps=update_steps,
+                wire_dtype=plan.upload_dtype,
             )
             self.connection.send([message])

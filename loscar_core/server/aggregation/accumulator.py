@@ -22,6 +22,7 @@ from loscar_core.compression.dtypes import (
     QUANTIZATION_BLOCK_SIZE,
     Payload,
     WireDtype,
+    widest,
 )
 from loscar_core.compression.encoded_vector import EncodedVector, SparseVector
 from loscar_core.compression.sparse import encode_payload
@@ -39,6 +40,7 @@ from loscar_core.protocol.model_buffers import (
 )
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, Indices, indexer_size
+from loscar_core.server.aggregation.encodings import WIDEST_OWN_DTYPE
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.rare_rows import Progress, RowIndex, find_rare_rows
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
@@ -274,7 +276,7 @@ class RoundAccumulator:
             raise MalformedMessageError(f"bucket {message.bucket} was resent with different bytes")
         if slot in state.received or state.result is not None:
             return False  # If the bucket was closed without this member, it sends the progress in a later round.
-        self._store(state, slot, message.values)
+        self._store(state, slot, message.values, message.wire_dtype)
         state.received[slot] = crc
         self._num_received[slot] += 1
         self._numbers[slot] = message.number
@@ -284,10 +286,13 @@ class RoundAccumulator:
             self._run_steps[slot] = min(message.run_steps, self._replica.steps + max_rise)
         return True
 
-    def _store(self, state: BucketSum, slot: int, payload: Payload) -> None:
+    def _store(self, state: BucketSum, slot: int, payload: Payload, dtype: WireDtype | None) -> None:
         """Validate and store a worker's update of one bucket. The payload is empty if nothing has changed."""
         bucket = state.bucket
-        update = self.plan.make_vector(bucket.size)
+        limit = widest(self.plan.wire_dtype, WIDEST_OWN_DTYPE)
+        if widest(limit, dtype) is not limit:
+            raise MalformedMessageError(f"round {self.plan.round} allows no wider dtype than {limit.value}")
+        update = self.plan.make_vector(bucket.size, dtype)
         if payload and bucket.is_buffer:
             changes = from_bytes(payload, bucket.size)
             validate_buffer_changes(changes)
@@ -391,7 +396,7 @@ class RoundAccumulator:
         if len(progress) < 2:
             return
         model = self._replica.vector[selected]
-        noise_dtype = WireDtype.FLOAT32 if self.plan.top_k else self.plan.wire_dtype  # Top-k spreads no noise.
+        noise_dtype = WireDtype.FLOAT32 if self.plan.top_k else self.plan.contribution_dtype  # Top-k spreads no noise.
         found = find_rare_rows(list(progress.values()), self._rows.starts(selected), model, noise_dtype)
         by_slot = dict(zip(progress, found, strict=True))
         rare_rows = tuple(by_slot.get(slot, ()) for slot in state.included)

@@ -25,7 +25,13 @@ from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPla
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.encodings import Encoding, choose_encoding, list_encodings
+from loscar_core.server.aggregation.encodings import (
+    Encoding,
+    ReplyTrials,
+    choose_encoding,
+    choose_own_dtype,
+    list_encodings,
+)
 from loscar_core.split_work.ranges import Range, total_length
 from loscar_core.units import ceil_div
 
@@ -247,6 +253,10 @@ class _RoundTimer:
     def on_size_changed(self, previous_bytes: int, previous_s: float) -> None:
         """Discard the measured durations, and remember the size and the median time of the previous rounds."""
         self._previous_sample = previous_bytes, previous_s
+        self.discard()
+
+    def discard(self) -> None:
+        """Discard the measured durations, because the settings have changed."""
         self._durations_s.clear()
 
 
@@ -258,7 +268,8 @@ class AutoTuner:
 
     Attributes:
         count: Number of coordinates in a round.
-        encoding: Format of a round's messages.
+        encoding: Format of the contributions on the slowest link.
+        replies: Chooses the dtype of the aggregates, if that can be wider.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
         min_sweep_s: Duration that a sweep may take at no cost; 0 if the pause has not been tuned.
@@ -283,6 +294,8 @@ class AutoTuner:
         self._training_policy = TrainingPolicy.for_run(config)
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
         self._has_reported = False
+        self._round_s = 0.0
+        self.replies = ReplyTrials()
 
         # Choose the initial settings. A resumed run continues with those of its last round.
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
@@ -312,6 +325,11 @@ class AutoTuner:
         """Most values in one contribution, or 0 if the messages are dense."""
         tuned = self.encoding.top_k(self.count)
         return tuned and min(self.count, self._fixed_top_k or tuned)
+
+    def choose_own_dtype(self, rate: float) -> WireDtype | None:
+        """Return a wider dtype than `encoding` for a worker that uploads `rate` bytes per second, or None."""
+        dtype = choose_own_dtype(self.count, rate, self._round_s) if self._tunes_encoding else None
+        return dtype if dtype and dtype.itemsize > self.encoding.wire_dtype.itemsize else None
 
     def use_smallest_encoding(self) -> None:
         """Begin with the smallest messages, because the link is known to be slow."""
@@ -356,6 +374,10 @@ class AutoTuner:
         measured_s, fixed_s = self._timer.update_estimate(measured_bytes)
         rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
         fixed_s = min(measured_s, max(fixed_s, rtt_s))
+        if self.replies.judge(measured_s):  # The slow rounds say nothing about the other settings.
+            self._timer.discard()
+            return None
+        self._round_s = measured_s
         if self._tunes_buckets:
             # The factor prevents oscillation: without pipelining, a transfer takes up to 1.6 times as long.
             limit_s = max(MIN_PIPELINED_TRANSFER_S * len(speeds), self.pause_s / 4)
@@ -378,10 +400,18 @@ class AutoTuner:
 
         if self.round_bytes != measured_bytes:
             self._timer.on_size_changed(measured_bytes, measured_s)
+            self._round_s *= min(1.0, self.round_bytes / measured_bytes)
+            self.replies.on_size_changed()
+        elif self._may_widen_replies and self.replies.try_begin(measured_s):
+            self._timer.discard()
         elif self._has_reported:  # The pause changes too often to be logged.
             return None
         self._has_reported = True
         return self._describe(measured_s, fixed_s, step_s)
+
+    @property
+    def _may_widen_replies(self) -> bool:
+        return self._tunes_encoding and not self.top_k and self.encoding.wire_dtype is WireDtype.INT2
 
     def _tune_size_and_pause(
         self,
@@ -475,12 +505,13 @@ class AutoTuner:
     def _describe(self, round_s: float, fixed_s: float, step_s: float | None) -> str:
         density = f"1/{self.sweep_length}" if self._tunes_density else f"{self.count / self._num_parameters:.3g}"
         top_k = f", top {self.top_k / self.count:.0%} of that" if self.top_k else ""
+        replies = f" (replies {self.replies.dtype.value})" if self.replies.dtype else ""
         pause = f", pause {_format_seconds(self.pause_s)}" if self.pause_s else ""
         round_text, fixed_text = _format_seconds(round_s), _format_seconds(fixed_s)
         fixed = "all of it fixed latency" if fixed_text == round_text else f"fixed latency {fixed_text}"
         step = "" if step_s is None else f", step time {_format_seconds(step_s)}"
         return (
-            f"auto-tuning: density {density}{top_k}, wire dtype {self.encoding.wire_dtype.value}{pause} "
+            f"auto-tuning: density {density}{top_k}, wire dtype {self.encoding.wire_dtype.value}{replies}{pause} "
             f"(round time {round_text}, {fixed}{step})"
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import Enum, auto
 
-from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.compression.dtypes import WireDtype, payload_size, widest
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS, MemoryPolicy
@@ -102,7 +102,7 @@ class RoundPlanner:
         wire_dtype = self.tuner.encoding.wire_dtype
         if stopping and self._policy.needs_every_update and has_deferred_update:
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
-            wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)
+            wire_dtype = widest(wire_dtype, WireDtype.INT8)
         has_spare_bandwidth = wire_dtype is self._policy.widest_tuned_dtype or size <= MAX_SMALL_FINAL_ROUND_VALUES
         if stopping and has_constraints and has_spare_bandwidth and config.wire_dtype is None:
             wire_dtype = WireDtype.FLOAT32  # Rounding would make a pruned weight nonzero.
@@ -112,7 +112,8 @@ class RoundPlanner:
         plan = plan_round(config, size, self._sizes, round_, self.tuner.count, wire_dtype, stopping=stopping)
         if not plan.kind.is_regular:
             return plan
-        return replace(plan, has_large_buckets=self.tuner.has_large_buckets, top_k=self.tuner.top_k)
+        plan = replace(plan, has_large_buckets=self.tuner.has_large_buckets, top_k=self.tuner.top_k)
+        return plan.with_reply_dtype(self.tuner.replies.dtype)
 
     def pause_between_sweeps(self, plan: RoundPlan, *, is_within_sweep: bool, remaining_s: float) -> None:
         """Let the rounds of a lone worker's sweep follow each other at once, and pause only before the next sweep.

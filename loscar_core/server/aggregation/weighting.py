@@ -297,7 +297,7 @@ class ContributionWeighting:
             momentum_rate=choose_split_momentum_rate(outer_step.num_steps),
             noise_cosine=estimate_noise_cosine(num_workers, stride, outer_step.num_steps),
             # With error feedback, an update holds the rounding errors of two rounds.
-            steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
+            steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.contribution_dtype, 0.0)),
             slope=SPLIT_WORK_SLOPE,
             min_long_row=MIN_LONG_ROW_SPLIT_WORK,
             num_steps=stride * outer_step.num_steps,

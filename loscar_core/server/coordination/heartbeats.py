@@ -24,7 +24,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     """
     report = heartbeat.report
     is_discarded = server.is_quarantined(member)
-    run_round = 0
+    run_round, upload_dtype = 0, None
     if (aggregator := server.handler.aggregator) is not None:
         aggregator.weighting.work.on_heartbeat(member.name, report.steps)
         aggregator.weighting.record_ranges(report.constrained, report.tables)
@@ -32,6 +32,8 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         member.stats.staleness = max(0, committed_round - heartbeat.round)
         if member.straggler_aggregator is not None:  # It has round numbers of its own, so it is sent the run's too.
             run_round = aggregator.replica.position.round
+        elif not member.hello.is_bandwidth_limited:
+            upload_dtype = aggregator.planner.tuner.choose_own_dtype(member.stats.min_link_rate)
     has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
     member.stats.record_heartbeat(heartbeat)
     if has_new_fingerprint:
@@ -66,6 +68,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         is_discarded=is_discarded,
         min_step_s=choose_min_step_s(server, member),
         data_are_alike=aggregator is not None and aggregator.weighting.data_are_alike,
+        upload_dtype=upload_dtype,
     )
     server.send(member, reply)
 

@@ -22,7 +22,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from loscar_core.compression.dtypes import WireDtype, block_norms
+from loscar_core.compression.dtypes import WireDtype, block_norms, widest
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.messages import Commit, Hello, ServerMessage
@@ -157,7 +157,7 @@ class StragglerAggregator(Aggregator):
             plan = make_regular_plan(
                 self.config, num_parameters, self.limits.sizes, round_, RoundKind.ASYNC, tuner.count, wire_dtype
             )
-            return replace(plan, top_k=tuner.top_k)
+            return replace(plan, top_k=tuner.top_k).with_reply_dtype(tuner.replies.dtype)
         if self.open_round is not None and self.open_round.plan.kind is RoundKind.ASYNC_FINAL:
             return replace(self.open_round.plan, round=round_)
         if self._ends_with_top_k:
@@ -166,7 +166,7 @@ class StragglerAggregator(Aggregator):
             return replace(plan, top_k=TOP_K_ENCODINGS[0].top_k(count))
         count = max(tuner.count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
         # The synchronous rounds' dtype suits faster links. No later round can send the error of fewer than four bits.
-        wire_dtype = max(wire_dtype, WireDtype.INT4, key=lambda dtype: dtype.itemsize)
+        wire_dtype = widest(wire_dtype, WireDtype.INT4)
         return RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
 
     def messages_announcing_open_round(self, incarnation: bytes, elapsed_s: float) -> list[ServerMessage]:

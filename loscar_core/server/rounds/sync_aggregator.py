@@ -273,7 +273,10 @@ class SyncAggregator(Aggregator):
         if self.planner.pace is Pace.LONE_WORKER and plan.count != self.memory_policy.final_round_count:
             return
 
-        stats, began_s = member.stats, self.aggregator_for(member).pause_end_s
+        stats, aggregator = member.stats, self.aggregator_for(member)
+        if has_arrived and aggregator.planner.tuner.replies.is_unconfirmed:
+            return  # The trial may make the link seem half as fast as it is.
+        began_s = aggregator.pause_end_s
         latency_s = max(0.0, now - began_s)
 
         # A worker that is cut off, or whose script is stuck, is late too. The link is the cause only if the update has
@@ -284,7 +287,8 @@ class SyncAggregator(Aggregator):
         # After one overdue dense round, further ones would only waste time. The rounds of a straggler have no deadline.
         is_overdue = not has_arrived or (member.straggler_aggregator is not None and latency_s >= MIN_DEADLINE_S)
         is_conclusive = is_overdue and was_link_busy and not plan.top_k
-        stats.record_rate(plan.contribution_bytes, latency_s, has_arrived=has_arrived, is_conclusive=is_conclusive)
+        num_bytes = max(plan.contribution_bytes, stats.contribution_bytes)  # The worker may have a wider dtype.
+        stats.record_rate(num_bytes, latency_s, has_arrived=has_arrived, is_conclusive=is_conclusive)
 
     def _is_participant(self, member: Member) -> bool:
         """Return whether the worker takes part in the open round, which for a straggler is its asynchronous round."""

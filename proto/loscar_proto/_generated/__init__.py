@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "434cb99eee9cb42bfd08bae642e76ddc55d1e7d7741b1e773050095430cda229"
+SHA256 = "f3bf07787db9c355b591613c200cf0e6f81b7a4807b112a0d67a0606665b3db6"

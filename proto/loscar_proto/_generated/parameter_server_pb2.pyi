@@ -164,7 +164,7 @@ class Position(_message.Message):
     def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "has_large_buckets", "top_k")
+    __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "has_large_buckets", "top_k", "upload_dtype")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +172,7 @@ class Plan(_message.Message):
     WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
     HAS_LARGE_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     TOP_K_FIELD_NUMBER: _ClassVar[int]
+    UPLOAD_DTYPE_FIELD_NUMBER: _ClassVar[int]
     round: int
     kind: RoundKind
     selection: int
@@ -179,7 +180,8 @@ class Plan(_message.Message):
     wire_dtype: str
     has_large_buckets: bool
     top_k: int
-    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., has_large_buckets: bool = ..., top_k: _Optional[int] = ...) -> None: ...
+    upload_dtype: str
+    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., has_large_buckets: bool = ..., top_k: _Optional[int] = ..., upload_dtype: _Optional[str] = ...) -> None: ...
 
 class CommittedRound(_message.Message):
     __slots__ = ("position", "plan", "digest")
@@ -322,7 +324,7 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("number", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss", "is_leaving", "has_averaged_momentum", "is_quarantined")
+    __slots__ = ("number", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss", "is_leaving", "has_averaged_momentum", "is_quarantined", "wire_dtype")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
@@ -342,6 +344,7 @@ class Contribution(_message.Message):
     IS_LEAVING_FIELD_NUMBER: _ClassVar[int]
     HAS_AVERAGED_MOMENTUM_FIELD_NUMBER: _ClassVar[int]
     IS_QUARANTINED_FIELD_NUMBER: _ClassVar[int]
+    WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
     number: int
     round: int
     bucket: int
@@ -361,7 +364,8 @@ class Contribution(_message.Message):
     is_leaving: bool
     has_averaged_momentum: bool
     is_quarantined: bool
-    def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ...) -> None: ...
+    wire_dtype: str
+    def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ..., wire_dtype: _Optional[str] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline", "constrained", "tables")
@@ -808,7 +812,7 @@ class Commit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., sync_round: _Optional[int] = ..., steps: _Optional[int] = ..., wants_gradients: bool = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded", "min_step_s", "data_are_alike")
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded", "min_step_s", "data_are_alike", "upload_dtype")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -817,6 +821,7 @@ class HeartbeatReply(_message.Message):
     IS_DISCARDED_FIELD_NUMBER: _ClassVar[int]
     MIN_STEP_S_FIELD_NUMBER: _ClassVar[int]
     DATA_ARE_ALIKE_FIELD_NUMBER: _ClassVar[int]
+    UPLOAD_DTYPE_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     pending_workers: int
     steps: int
@@ -825,7 +830,8 @@ class HeartbeatReply(_message.Message):
     is_discarded: bool
     min_step_s: float
     data_are_alike: bool
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ..., min_step_s: _Optional[float] = ..., data_are_alike: bool = ...) -> None: ...
+    upload_dtype: str
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ..., min_step_s: _Optional[float] = ..., data_are_alike: bool = ..., upload_dtype: _Optional[str] = ...) -> None: ...
 
 class GradientBlock(_message.Message):
     __slots__ = ("block", "values")

@@ -106,6 +106,7 @@ def plan_to_pb(plan: RoundPlan) -> pb.Plan:
         wire_dtype=plan.wire_dtype.value,
         has_large_buckets=plan.has_large_buckets,
         top_k=plan.top_k,
+        upload_dtype=plan.upload_dtype and plan.upload_dtype.value,
     )
 
 
@@ -113,6 +114,7 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
     try:
         kind = RoundKind(message.kind)
         wire_dtype = WireDtype(message.wire_dtype)
+        upload_dtype = WireDtype(message.upload_dtype) if message.upload_dtype else None
     except ValueError as error:
         raise MalformedMessageError(f"invalid round plan: {error}") from None
     return RoundPlan(
@@ -123,6 +125,7 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
         wire_dtype,
         message.has_large_buckets,
         check_at_most(message.top_k, "number of top-k values", message.count),
+        upload_dtype,
     )
 
 

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LoscarError, MalformedMessageError, ProtocolError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.config import PROTOCOL_VERSION
@@ -56,6 +57,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 is_leaving=message.is_leaving,
                 has_averaged_momentum=message.has_averaged_momentum,
                 is_quarantined=message.is_quarantined,
+                wire_dtype=message.wire_dtype and message.wire_dtype.value,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case _:
@@ -96,6 +98,7 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.is_leaving,
         message.has_averaged_momentum,
         message.is_quarantined,
+        WireDtype(message.wire_dtype) if message.wire_dtype else None,
     )
 
 

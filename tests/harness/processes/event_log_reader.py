@@ -19,15 +19,16 @@ def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
     """Return the plan from a `round` or `async-update` line of the event log."""
     kind = RoundKind[line["kind"].upper()]
     selection = SelectionKind(line["selection"])
-    return RoundPlan(
+    plan = RoundPlan(
         line["round"],
         kind,
         selection,
         line["count"],
-        WireDtype(line["wire_dtype"]),
+        WireDtype(line["upload_dtype"]),
         line["has_large_buckets"],
         line["top_k"],
     )
+    return plan.with_reply_dtype(WireDtype(line["wire_dtype"]))
 
 
 def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:

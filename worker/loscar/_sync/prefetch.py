@@ -52,7 +52,7 @@ def canonical_round_plan(plan: RoundPlan, num_parameters: int, rounds_ahead: int
     Rounds cycle through the model, so the result serves as a key for all rounds with the same coordinates.
     """
     round_in_sweep = (plan.round + rounds_ahead - 1) % rounds_to_cover_model(num_parameters, plan.count) + 1
-    return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN, has_large_buckets=False)
+    return replace(plan, round=round_in_sweep, kind=RoundKind.TRAIN, has_large_buckets=False, upload_dtype=None)
 
 
 class RoundRateEstimator:

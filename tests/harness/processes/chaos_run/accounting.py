@@ -46,6 +46,7 @@ class SentContribution:
         base_digest: Digest of the state that the progress is measured from.
         sent: The update δ̂ as the server decodes it, float32.
         owner: Key under which the progress is summed, or None to leave it out of the sums.
+        wire_dtype: The dtype that its messages name, or None for the plan's.
     """
 
     incarnation: bytes
@@ -54,6 +55,7 @@ class SentContribution:
     base_digest: int
     sent: Floats
     owner: Hashable = None
+    wire_dtype: WireDtype | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +234,7 @@ class Accountant:
                 continue  # The divergence guard has deferred this bucket, so the worker sends it again.
             positions = slice(bucket.start, bucket.stop)
             sent = contribution.sent[positions]
-            norms = [_block_norms(sent, update.plan)]
+            norms = [_block_norms(sent, contribution)]
             content.residual[indices[positions]] += aggregate(
                 weights, [EncodedVector.from_float32(sent)], bucket.size, norms
             )
@@ -269,7 +271,7 @@ class Accountant:
             updates = [contribution.sent[bucket.start : bucket.stop] for contribution in contributions]
             for contribution, update in zip(contributions, updates, strict=True):
                 content.add(content.in_model, contribution, indices, update)
-            norms = [_block_norms(update, plan) for update in updates]
+            norms = list(map(_block_norms, updates, contributions))
             vectors = [EncodedVector.from_float32(update) for update in updates]
             mean = aggregate(committed.weights[index], vectors, indices.size, norms)
             if (outer_step := committed.weights[index].outer_step) is not None and indices.size:
@@ -289,6 +291,7 @@ class Accountant:
         return np.concatenate(changed)
 
 
-def _block_norms(values: Floats, plan: RoundPlan) -> Floats:
+def _block_norms(values: Floats, contribution: SentContribution) -> Floats:
     """Return the norms with the server's precision, which for top-k is that of the packed dtypes."""
-    return block_norms(values, WireDtype.INT2 if plan.top_k else plan.wire_dtype)
+    plan = contribution.plan
+    return block_norms(values, WireDtype.INT2 if plan.top_k else contribution.wire_dtype or plan.wire_dtype)

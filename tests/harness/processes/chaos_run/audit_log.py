@@ -24,6 +24,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from loscar.session import Session
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.system.atomic_files import write_json
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate
@@ -45,12 +46,14 @@ def read_sent(path: Path) -> Iterator[SentContribution]:
         if offset > len(data):
             return
         sent = np.frombuffer(data, "<f4", size, start).astype(np.float32)
-        yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent)
+        dtype = WireDtype(line["own_dtype"])
+        yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent, wire_dtype=dtype)
 
 
 def write_sent(file: int, record: ContributionRecord, term: int, base: int) -> None:
     """Append a contribution to an open file. `base` is the digest of the state that its progress is measured from."""
     line = {**plan_to_fields(record.plan), "term": term, "base": base, "size": record.sent.size}
+    line["own_dtype"] = (record.messages[0].wire_dtype or record.plan.wire_dtype).value
     os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes())
 
 
