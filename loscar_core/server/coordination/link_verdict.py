@@ -47,7 +47,7 @@ SLOWEST_RATE = 8_000.0
 Without split work, it is enough that this rate suits the run.
 """
 
-SERVER_S_PER_VALUE = 15e-9
+SERVER_VALUE_S = 15e-9
 """CPU time in which an idle server averages one value of two workers (benchmarks/server/cpu_cost.py)."""
 
 CHANGE_FACTOR = 2.0
@@ -324,7 +324,7 @@ def harmless_rate(server: ServerState) -> float:
 def _estimate_server_s(server: ServerState) -> float:
     """Return the seconds that the server needs at least for one average of the model."""
     assert server.layout is not None
-    return SERVER_S_PER_VALUE * server.layout.num_parameters
+    return SERVER_VALUE_S * server.layout.num_parameters
 
 
 def _measure_link(server: ServerState, record: LinkRecord, own: LinkSpeed, download_bytes: int) -> Measurements:

@@ -57,8 +57,17 @@ class ObservedContribution(accounting.SentContribution):
             if bucket.is_buffer and message.values:
                 buffers[bucket.start : bucket.stop] = np.frombuffer(message.values, "<f4")
         term, incarnation = engine.progress.term, engine.membership.incarnation
-        sent, dtype = record.sent.copy(), record.messages[0].wire_dtype
-        return cls(incarnation, record.plan, term, engine.replica.digest, sent, incarnation, buffers, wire_dtype=dtype)
+        return cls(
+            incarnation,
+            record.plan,
+            term,
+            engine.replica.digest,
+            record.sent.copy(),
+            incarnation,
+            buffers,
+            wire_dtype=record.messages[0].wire_dtype,
+            server_id=record.server_id,
+        )
 
 
 @dataclass(eq=False)

@@ -47,6 +47,7 @@ class SentContribution:
         sent: The update δ̂ as the server decodes it, float32.
         owner: Key under which the progress is summed, or None to leave it out of the sums.
         wire_dtype: The dtype that its messages name, or None for the plan's.
+        server_id: ID of the server that it was made for. Two servers may have used the same term.
     """
 
     incarnation: bytes
@@ -56,6 +57,7 @@ class SentContribution:
     sent: Floats
     owner: Hashable = None
     wire_dtype: WireDtype | None = field(default=None, kw_only=True)
+    server_id: int = field(default=0, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)

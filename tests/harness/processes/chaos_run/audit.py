@@ -269,18 +269,22 @@ def find_contributions_at_risk(
     last_term = max(e["term"] for e in events if e["event"] == "running")
     surviving = {(e["round"], e["digest"]) for e, _ in rounds}
     taken: dict[int, list[tuple[str, RoundPlan]]] = defaultdict(list)  # By term, since its last surviving round.
+    taken_earlier: list[tuple[int, str, RoundPlan]] = []  # By a server whose term a later one has used again.
     for e in events:
-        if e["event"] == "round" and (e["round"], e["digest"]) in surviving:
+        if e["event"] == "running":
+            taken_earlier += [(e["term"], *entry) for entry in taken.pop(e["term"], ())]
+        elif e["event"] == "round" and (e["round"], e["digest"]) in surviving:
             taken[e["term"]].clear()
         elif e["event"] in ("round", "async-update"):
             members = {e["member"]} if "member" in e else set().union(*e["buckets"])
             taken[e["term"]] += [(member, plan_from_fields(e)) for member in members]
-    last = {sent.term: sent for sent in contributions}
+    lost = {*taken_earlier, *((term, *entry) for term, entries in taken.items() for entry in entries)}
+    last = {(sent.term, sent.server_id): sent for sent in contributions}
     return [
         sent
         for sent in contributions
-        if sent.term < last_term
-        and (sent is last[sent.term] or (sent.incarnation.hex(), sent.plan) in taken[sent.term])
+        if sent.term < last_term or sent.server_id != contributions[-1].server_id
+        if sent is last[sent.term, sent.server_id] or (sent.term, sent.incarnation.hex(), sent.plan) in lost
     ]
 
 

@@ -47,13 +47,22 @@ def read_sent(path: Path) -> Iterator[SentContribution]:
             return
         sent = np.frombuffer(data, "<f4", size, start).astype(np.float32)
         dtype = WireDtype(line["own_dtype"])
-        yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent, wire_dtype=dtype)
+        yield SentContribution(
+            incarnation,
+            plan_from_fields(line),
+            line["term"],
+            line["base"],
+            sent,
+            wire_dtype=dtype,
+            server_id=line["server"],
+        )
 
 
 def write_sent(file: int, record: ContributionRecord, term: int, base: int) -> None:
     """Append a contribution to an open file. `base` is the digest of the state that its progress is measured from."""
     line = {**plan_to_fields(record.plan), "term": term, "base": base, "size": record.sent.size}
     line["own_dtype"] = (record.messages[0].wire_dtype or record.plan.wire_dtype).value
+    line["server"] = record.server_id
     os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes())
 
 

@@ -122,7 +122,7 @@ def test_fast_link_gets_no_work_if_the_server_cannot_average_often_enough(
     selection: SelectionKind | None, total_steps: int, may_join: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The model costs the server as much time as one of a billion parameters: 15 s for each average."""
-    monkeypatch.setattr(link_verdict, "SERVER_S_PER_VALUE", link_verdict.SERVER_S_PER_VALUE * 1e9 / NUM_PARAMETERS)
+    monkeypatch.setattr(link_verdict, "SERVER_VALUE_S", link_verdict.SERVER_VALUE_S * 1e9 / NUM_PARAMETERS)
     run = with_waiting_worker(total_steps, selection=selection)
     verdict = run.ask(FAST)
     assert verdict.may_join == may_join
