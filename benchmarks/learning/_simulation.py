@@ -133,14 +133,18 @@ def simulate(
     seed: int,
     run_s: float,
     link: str = LOCAL_LINK,
+    payload_scale: float = 1.0,
     **options: Any,
 ) -> dict[str, float]:
     """Simulate `loscar launch`. Return the loss, which is NaN after a divergence, and the first machine's share.
+
+    The result also has the run's rounds, bytes and virtual seconds, and the bytes that the last machine has uploaded.
 
     Args:
         speeds: Each machine's speed relative to the first one's.
         run_s: Virtual duration of the run without overhead.
         link: The link of each further machine.
+        payload_scale: Factor on the bytes and the CPU time of the model's values.
         options: Fields of `RunConfig`.
     """
     torch.manual_seed(seed)
@@ -148,17 +152,19 @@ def simulate(
     pass_s = tuple(run_s * sum(speeds) / len(task.batches) / speed for speed in speeds)
     links = LinkSpec.parse(LOCAL_LINK), *[LinkSpec.parse(link)] * (len(speeds) - 1)
     config = RunConfig(seed=seed, steps=task.recipe.steps, **options)
-    simulation = ScriptSimulation(SimulationPlan(task, config, len(speeds), links, pass_s))
+    simulation = ScriptSimulation(SimulationPlan(task, config, len(speeds), links, pass_s, payload_scale=payload_scale))
     try:
         result = simulation.run()
     except DivergedError:
-        return {"loss": math.nan, "share": 1 / sum(speeds), "rounds": 0, "bytes": 0}
+        return {"loss": math.nan, "share": 1 / sum(speeds), "rounds": 0, "bytes": 0, "upload_bytes": 0, "seconds": 0}
     main = simulation.scripts[0]
     return {
         "loss": main.validate(),
         "share": main.num_passes / len(task.batches),
         "rounds": result.status.round,
         "bytes": sum(result.wire_up + result.wire_down),
+        "upload_bytes": result.wire_up[-1],
+        "seconds": result.status.elapsed_s,
     }
 
 
