@@ -56,7 +56,7 @@ class MicroBatchCounts(NamedTuple):
 
     @property
     def is_incomplete(self) -> bool:
-        return self.never_trained > MAX_HARMLESS_UNTRAINED_FRACTION * self.trained
+        return self.never_trained > MAX_HARMLESS_UNTRAINED_FRACTION * (self.trained + self.never_trained)
 
     def describe(self) -> str:
         prefix = "about " if self.is_estimate else ""

@@ -600,3 +600,8 @@ def test_adding_and_splitting_ranges_equal_the_general_operations() -> None:
             expected = merge_ranges([*merged, (start, stop)])
             add_range(merged, start, stop)
             assert merged == expected
+
+
+@pytest.mark.parametrize(("never_trained", "is_incomplete"), [(12, False), (13, True)])
+def test_run_is_incomplete_only_above_two_percent_of_all_batches(never_trained: int, is_incomplete: bool) -> None:
+    assert MicroBatchCounts(600 - never_trained, never_trained=never_trained).is_incomplete == is_incomplete
