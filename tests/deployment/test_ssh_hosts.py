@@ -21,7 +21,7 @@ from tests.harness.networks import ssh_hosts, two_homes
 from tests.harness.networks.ssh_hosts import PYTHON, PYTHON_310, Machine, SshHosts, make_key
 from tests.harness.paths import ROOT
 from tests.harness.processes.commands import Process, Processes, wait_until
-from tests.harness.scripts.user_project import COMMAND, write_project
+from tests.harness.scripts.user_project import COMMAND, NUM_BATCHES, write_project
 
 WAIT_S = 400.0
 
@@ -364,6 +364,9 @@ def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(options: str,
 
 
 def test_worker_behind_a_tunnel_survives_outages_and_returns_after_a_reboot(hosts: SshHosts) -> None:
+    # The outage and the reboot each cost some seconds of slow batches, which are near 2% of the usual script.
+    script = hosts.project / "train.py"
+    script.write_text(script.read_text().replace(f"16 * {NUM_BATCHES}", f"16 * {3 * NUM_BATCHES}"))
     hosts.block_server(hosts.gpu1)
     (hosts.project / "slow").touch()
     launch = hosts.launch(f"--hosts gpu1 -- {COMMAND}", before="export PYTHONPATH=$(echo *.whl)")
@@ -549,7 +552,7 @@ def test_reused_name_neither_stops_nor_deletes_the_earlier_run(hosts: SshHosts) 
 def test_backups_of_a_restarted_script_arrive_and_unknown_files_stay_on_the_host(hosts: SshHosts) -> None:
     arguments = f"--hosts gpu1 --main-worker gpu1 --checkpoint-every 1s -- {COMMAND}"
     (hosts.project / "slow").touch()
-    edit_script(hosts, step="print(os.getpid(), file=open('out/best', 'w'))")
+    edit_script(hosts, step="os.system(f'echo {os.getpid()} > out/best')")  # No snapshot has another program's files.
     output_of(hosts.launch(f"--detach {arguments}"))
     wait_for_batches(hosts.gpu1)
     hosts.gpu1.kill_user_processes()
