@@ -14,7 +14,7 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.contribution_log import ContributionRecord
+from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate
 from loscar_lab.tasks.models import mlp
 from tests.harness.processes.chaos_run.audit_log import AuditLog, read_sent, write_sent
@@ -30,9 +30,10 @@ def plan(round_: int, selection: SelectionKind) -> RoundPlan:
 def test_sent_contributions_round_trip(tmp_path: Path) -> None:
     """A truncated last record, as a killed process leaves it, is ignored."""
     path = tmp_path / f"w0.{'ab' * 16}.7.sent"
+    delta = np.arange(5, dtype=np.float32)
     records = [
-        ContributionRecord(plan(1, SelectionKind.SWEEP), slice(0, 5), np.arange(5, dtype=np.float32), (), ()),
-        ContributionRecord(plan(2, SelectionKind.TOPK), np.arange(10, 15), np.full(5, 0.1, np.float32), (), ()),
+        WorkerRound(plan(1, SelectionKind.SWEEP), 0, SIZE, 0).contribute(delta, None),
+        WorkerRound(plan(2, SelectionKind.RANGE), 0, SIZE, 0).contribute(delta / 3, None, own_dtype=WireDtype.INT8),
     ]
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
     for record in records:
@@ -41,6 +42,7 @@ def test_sent_contributions_round_trip(tmp_path: Path) -> None:
     loaded = list(read_sent(path))
     assert [(t.incarnation.hex(), t.plan, t.term) for t in loaded] == [("ab" * 16, r.plan, 3) for r in records]
     assert all(t.sent.tobytes() == r.sent.tobytes() for t, r in zip(loaded, records, strict=True))
+    assert [t.wire_dtype for t in loaded] == [WireDtype.INT4, WireDtype.INT8]
     for size in range(path.stat().st_size - 1, 0, -7):
         os.truncate(path, size)
         assert len(list(read_sent(path))) <= 1
