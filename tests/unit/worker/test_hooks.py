@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import pkgutil
 import re
 from importlib import import_module
@@ -15,6 +16,8 @@ from loscar import _hooks
 from loscar._attach.answers import Answer, Question, decide
 from loscar._hooks import loader, optimizer, tensors
 from loscar._hooks.declarations import Feature, Patch
+from loscar._hooks.files import TORCH_SAVE
+from loscar._hooks.patches import Patches
 from loscar._hooks.trainers import TESTED_VERSIONS
 from tests.harness.paths import ROOT
 
@@ -115,3 +118,19 @@ def test_tested_versions_reach_from_the_declared_to_the_pinned_one(package: str)
     name = package.removeprefix("pytorch_")
     assert f'"{name}>={oldest}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")
     assert f"\n{name}=={newest}." in (ROOT / "constraints.txt").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_patches_leave_no_wrapper_in_whatever_order_they_close(order: tuple[int, ...], is_inherited: bool) -> None:
+    """Otherwise each run of a process would add a frame to `torch.save`, until that exceeds the recursion limit."""
+    base = type("Base", (), {"save": list})
+    owner = type("Owner", (base,), {}) if is_inherited else base
+    before = dict(vars(owner))
+    stacks = {index: Patches() for index in range(3)}
+    for index, patches in stacks.items():
+        patches.wrap(TORCH_SAVE, lambda save, index=index: [*save(), index], owner)
+    for index in order:
+        stacks.pop(index).close()
+        assert owner.save() == list(stacks)
+    assert vars(owner) == before

@@ -6,11 +6,16 @@ import functools
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from types import FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from loscar._hooks.declarations import Patch
 from loscar._hooks.optimizer import StepObserver, observing_steps
 from loscar._hooks.tensors import disable_dynamo
+
+_covered_wrappers: WeakKeyDictionary[Callable[..., Any], tuple[Any, bool]] = WeakKeyDictionary()
+"""The wrappers that were closed below a later patch, each with its original and whether that is inherited."""
 
 
 def _call_original(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -59,12 +64,16 @@ class Patches(ExitStack):
         def restore() -> None:
             nonlocal handler
             handler = _call_original  # The compiler's tables keep the wrapper, which must not keep a model alive.
-            if getattr(owner, name) is not wrapper:  # A later patch calls this one.
+            if getattr(owner, name) is not wrapper:  # A later patch calls this one, and removes it with its own.
+                _covered_wrappers[wrapper] = original, is_inherited
                 return
-            if is_inherited:
+            restored, is_deleted = original, is_inherited
+            while not is_deleted and isinstance(restored, FunctionType) and restored in _covered_wrappers:
+                restored, is_deleted = _covered_wrappers.pop(restored)
+            if is_deleted:
                 delattr(owner, name)
             else:
-                setattr(owner, name, original)
+                setattr(owner, name, restored)
 
     def close(self) -> None:
         self.is_closed = True
