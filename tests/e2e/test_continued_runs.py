@@ -153,7 +153,9 @@ def test_crashed_main_trainer_returns_and_compares_the_final_model_with_its_earl
     second.allow()
 
     result, other = first.result(IncompleteRunError.exit_code), second.result()
-    assert (result["evaluated"], other["evaluated"]) == ([STEPS], [])
+    # If the crashed process has had time for a snapshot, the list begins with its evaluations.
+    assert result["evaluated"] in ([STEPS], [EPOCH_STEPS, STEPS], [EPOCH_STEPS, 2 * EPOCH_STEPS, STEPS])
+    assert other["evaluated"] == []
     torch.testing.assert_close(result["model"], other["model"], rtol=0, atol=0)
     best_file = first.directory / result["best_file"]
     assert str(best_epoch * EPOCH_STEPS) in result["best_file"]

@@ -86,7 +86,9 @@ def test_unmodified_scripts_join_through_the_join_command(processes: Processes, 
 def test_script_that_ends_or_dies_early_blocks_no_other_worker(
     processes: Processes, script: Path, tmp_path: Path
 ) -> None:
-    server = processes.server("--min-workers", "4", "--duration", "1h", "--recovery-timeout", "1s")
+    # The server paces the short loops. If it took their data for different, they would become 128 times as slow.
+    options = "--duration", "1h", "--recovery-timeout", "1s", "--aggregation", "adaptive"
+    server = processes.server("--min-workers", "4", *options)
 
     def member_count() -> int:
         return len(status_of(server.address).members)
@@ -96,7 +98,7 @@ def test_script_that_ends_or_dies_early_blocks_no_other_worker(
     exiting.write_text(SCRIPT.replace("with torch.no_grad", "raise SystemExit('no luck')\nwith torch.no_grad"))
     ends, fails, gives_up, killed = (
         start_attached(processes, server, sys.executable, path, tmp_path / "m", 0, epochs)
-        for path, epochs in ((script, 20), (broken, 20), (exiting, 20), (script, 10**6))
+        for path, epochs in ((script, 5), (broken, 5), (exiting, 5), (script, 10**6))
     )
     assert fails.wait() == 1
     assert "ArithmeticError" in fails.err
