@@ -71,6 +71,13 @@ def record_training_start(state_dir: Path) -> None:
             manifest.with_name(SKIPPING_MARKER).touch()
 
 
+def remove_state_directory(directory: Path) -> None:
+    """Delete the states of a finished run, together with their markers."""
+    # A heartbeat may add a marker during the first pass. No further one follows once the training's marker is gone.
+    for _ in range(2):
+        shutil.rmtree(directory, ignore_errors=True)
+
+
 def _touch_marker(state_root: Path, name: str) -> None:
     for marker in find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*"):
         with suppress(OSError):

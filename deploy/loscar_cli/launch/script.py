@@ -12,7 +12,6 @@ import json
 import logging
 import math
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -42,7 +41,7 @@ from loscar_cli.run_dir.seed import NUM_GENERATOR_SEEDS, derive_hash_seed
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
 from loscar_core.project import script_report
-from loscar_core.project.earlier_files import keep_earlier_files
+from loscar_core.project.earlier_files import keep_earlier_files, remove_state_directory
 from loscar_core.project.used_files import RECORD_FILE, UsedFiles
 from loscar_core.system.atomic_files import check_writable, explain_write_error
 from loscar_core.system.claims import try_claim
@@ -324,7 +323,7 @@ class ScriptWorkers:
         """Delete what a restart of the main worker's script would have needed."""
         for marker in find_modification_times(self._state_root, f"state-*/{script_report.OBSOLETE_STATE_FILE}"):
             SpareDirectory(marker.parent).clear()
-            shutil.rmtree(marker.parent, ignore_errors=True)
+            remove_state_directory(marker.parent)
         with suppress(OSError):
             self._pending_file.unlink()
             self._state_root.rmdir()

@@ -17,6 +17,7 @@ from loscar_core.project.earlier_files import (
     ALIVE_MARKER,
     TRAINING_MARKER,
     record_training_start,
+    remove_state_directory,
     restore_skipped_files,
 )
 from loscar_core.project.file_watcher import FileWatcher, watching
@@ -213,3 +214,19 @@ def test_users_files_in_the_state_directory_stay(record: UsedFiles) -> None:
         pass
     record_training_start(record.state_root / "state-1")
     assert all(map(os.path.exists, names))
+
+
+def test_state_directory_is_removed_although_a_heartbeat_arrives_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, rmdir = tmp_path / "state-1", os.rmdir
+    directory.mkdir()
+
+    def rmdir_after_heartbeat(*args: object, **kwargs: object) -> None:
+        monkeypatch.setattr(os, "rmdir", rmdir)
+        (directory / f"{ALIVE_MARKER}1").touch()
+        rmdir(*args, **kwargs)
+
+    monkeypatch.setattr(os, "rmdir", rmdir_after_heartbeat)
+    remove_state_directory(directory)
+    assert not directory.exists()

@@ -10,7 +10,6 @@ import logging
 import os
 import pickle
 import re
-import shutil
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,7 +32,7 @@ from loscar._sync.worker import Worker
 from loscar._torch.indexing import find_stride
 from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.errors import LoscarError, UnreadableFileError
-from loscar_core.project.earlier_files import record_training_start
+from loscar_core.project.earlier_files import record_training_start, remove_state_directory
 from loscar_core.project.file_watcher import unwatched
 from loscar_core.project.script_report import (
     OBSOLETE_STATE_FILE,
@@ -399,6 +398,6 @@ class LocalState:
                 (self.directory / OBSOLETE_STATE_FILE).touch()
             return
         self._spare.clear()
-        shutil.rmtree(self.directory, ignore_errors=True)
+        remove_state_directory(self.directory)
         with suppress(OSError):
             self.directory.parent.rmdir()
