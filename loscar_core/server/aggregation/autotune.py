@@ -328,8 +328,7 @@ class AutoTuner:
 
     def choose_own_dtype(self, rate: float) -> WireDtype | None:
         """Return a wider dtype than `encoding` for a worker that uploads `rate` bytes per second, or None."""
-        dtype = choose_own_dtype(self.count, rate, self._round_s) if self._tunes_encoding else None
-        return dtype if dtype and dtype.itemsize > self.encoding.wire_dtype.itemsize else None
+        return choose_own_dtype(self.count, rate, self._round_s) if self._may_widen else None
 
     def use_smallest_encoding(self) -> None:
         """Begin with the smallest messages, because the link is known to be slow."""
@@ -402,7 +401,7 @@ class AutoTuner:
             self._timer.on_size_changed(measured_bytes, measured_s)
             self._round_s *= min(1.0, self.round_bytes / measured_bytes)
             self.replies.on_size_changed()
-        elif self._may_widen_replies and self.replies.try_begin(measured_s):
+        elif self._may_widen and self.replies.try_begin(measured_s):
             self._timer.discard()
         elif self._has_reported:  # The pause changes too often to be logged.
             return None
@@ -410,7 +409,8 @@ class AutoTuner:
         return self._describe(measured_s, fixed_s, step_s)
 
     @property
-    def _may_widen_replies(self) -> bool:
+    def _may_widen(self) -> bool:
+        """Whether faster links and directions get a wider dtype. Only the noise of int2 is worth removing."""
         return self._tunes_encoding and not self.top_k and self.encoding.wire_dtype is WireDtype.INT2
 
     def _tune_size_and_pause(
