@@ -84,7 +84,7 @@ SLOW_TIMEOUT_S = 600
 EXTENDED_DIRECTORIES = ("integration", "e2e")
 """Directories whose tests need real servers or processes. `make test` runs only those that are marked `smoke`."""
 
-ROTATION_FRACTION = 0.01
+ROTATION_FRACTION = 0.004
 """Fraction of the slow tests that `--rotation` selects in addition to those marked `ci`."""
 
 

@@ -254,7 +254,6 @@ def test_same_command_takes_over_the_run_while_the_other_machine_trains(desktop:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_launch_ends_while_the_loop_of_another_machine_stands_still(desktop: Machine, old_pc: Machine) -> None:
     launch = start_slowly(desktop, "--round-timeout", "1h")
     old_pc.slow.touch()

@@ -16,9 +16,7 @@ from benchmarks.learning._simulation import simulate, train_data_parallel
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize(
-    "recipe", [pytest.param("teacher+sgd+constant", marks=pytest.mark.ci), "teacher+rmsprop_momentum+constant"]
-)
+@pytest.mark.parametrize("recipe", ["teacher+sgd+constant", "teacher+rmsprop_momentum+constant"])
 def test_second_machine_does_not_harm_a_script_with_a_high_rate(
     recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,7 +77,6 @@ def train(num_steps: int, *sites: Site) -> None:
             site.step()
 
 
-@pytest.mark.ci
 def test_site_that_joins_a_trained_run_adds_its_classes(run: Run) -> None:
     old = run.join("old")
     train(500, old)

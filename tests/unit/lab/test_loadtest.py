@@ -403,8 +403,8 @@ def test_starved_stage_is_invalid_and_does_not_blame_the_server(
     assert "bottleneck" not in " ".join(describe_details(make_result(stage)))
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_test_keeps_its_finished_stages(loadtest: Start, tmp_path: Path, number: signal.Signals) -> None:
     process = loadtest("--workers", "1,2", "--link", "none;10s")
     wait_until(lambda: "stage 2 of 2" in process.err, "the progress shows the second stage")
@@ -424,7 +424,7 @@ def test_only_blocking_rounds_leave_the_workers_idle(loadtest: Start, overlap_st
     assert not any(stage["errors"].values())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_terminal_shows_the_progress_in_one_line_below_the_table(tmp_path: Path) -> None:
     flags = "--workers", "1,2", "--link", "none;10s", "--params", "40k", "--warm-up", "0", "--rounds", "2"
     with Terminal("loadtest", *flags, "--output", str(tmp_path), columns=100, lines=24) as terminal:
