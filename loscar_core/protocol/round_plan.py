@@ -129,9 +129,10 @@ class RoundPlan:
 
     def with_reply_dtype(self, dtype: WireDtype | None) -> RoundPlan:
         """Return this plan with a dense aggregate of at least `dtype`, and with unchanged contributions."""
-        if self.top_k or widest(self.wire_dtype, dtype) is self.wire_dtype:
+        reply_dtype = widest(self.wire_dtype, dtype)
+        if self.top_k or reply_dtype is self.wire_dtype:
             return self
-        return replace(self, wire_dtype=widest(dtype), upload_dtype=self.contribution_dtype)
+        return replace(self, wire_dtype=reply_dtype, upload_dtype=self.contribution_dtype)
 
     def top_k_within(self, size: int) -> int:
         """Return the part of `top_k` that corresponds to `size` of the round's coordinates, rounded up."""

@@ -69,7 +69,7 @@ WIDE_REPLY_DTYPE = WireDtype.INT4
 """Dtype of the aggregate if the uploads have int2 and the downloads have room. It removes most of the noise."""
 
 MAX_WIDE_REPLY_SLOWDOWN = math.sqrt(2)
-"""Such replies slow the rounds by a factor between 1 and 2. Up to this one, they still improve the model."""
+"""Such replies slow the rounds by a factor between 1, if the downloads have room, and 2. This limit is midway."""
 
 
 def list_encodings(config: RunConfig, memory_policy: MemoryPolicy) -> list[Encoding]:
