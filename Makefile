@@ -10,15 +10,18 @@ PYTEST = $(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal
 TORCH_INDEX_URL ?= $(if $(filter Linux-aarch64 Linux-arm64,$(shell uname -s)-$(shell uname -m)),https://download.pytorch.org/whl/cpu)
 # --no-compile saves a minute. Python compiles modules when they are first imported.
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt $(if $(TORCH_INDEX_URL),--extra-index-url $(TORCH_INDEX_URL))
-# Generate code with the oldest supported protobuf tools, because generated code rejects older runtimes.
+# Generate code with the oldest supported protobuf tools, because generated code rejects older runtimes. They have no
+# build for the newest Pythons.
 PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
 PROGRAMS := .venv-programs
 PYTHON310 ?= python3.10
-PYTHON315 ?= python3.15
+PYTHON311 ?= python3.11
+PYTHON314 ?= python3.14
 VENV310 := .venv-python310
 OLDEST := .venv-oldest
+OLD_TORCH := .venv-versions
 WINE_VENV := .venv-wine
 GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
@@ -37,7 +40,7 @@ help: ## List these targets.
 	@awk -F ':.* ## ' '/^[a-z].* ## / {printf "%-28s %s\n", $$1, $$2}' Makefile
 
 lint: $(VENV)/test.stamp ## Run only the linters.
-	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.11 or newer" if sys.version_info < (3, 11) else 0)'
+	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.15" if sys.version_info < (3, 15) else 0)'
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache --no-logo
@@ -54,7 +57,7 @@ SUITES = $(patsubst suite.%,%,$(filter suite.%,$(.VARIABLES)))
 needs.extended := $(VENV)/dev.stamp
 suite.extended = $(PYTEST) -m "extended and not (slow or long)" $(ARGS)
 
-needs.slow := $(VENV)/dev.stamp $(PROTO_VENV)/stamp
+needs.slow := $(VENV)/dev.stamp
 suite.slow = $(PYTEST) -m "slow and not long" $(ARGS)
 
 # To repeat the selection of another commit, pass its hash as COMMIT.
@@ -80,23 +83,24 @@ suite.types = for platform in win32 darwin; do $(BIN)/mypy --platform $$platform
 needs.gpu := $(VENV)/dev.stamp
 suite.gpu = PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
 
-needs.long := $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
+needs.long := $(VENV)/dev.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
 define suite.long
 $(BIN)/python -m pytest -m long $(ARGS)
 $(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py tests/e2e/test_common_scripts.py \
-	tests/e2e/test_resumed_trainers.py tests/docs/test_split_data_page.py $(ARGS)
+	tests/e2e/test_resumed_trainers.py tests/docs/test_split_data_page.py tests/deployment/test_ray.py $(ARGS)
+$(LIBRARIES)/bin/python -m pytest tests/integration/test_unfamiliar_types.py -k graph_batch $(ARGS)
 $(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
 endef
 
-# PYTHON must be 3.11 or newer, because one run mixes workers of both versions.
-needs.python310 := $(VENV)/test.stamp
+# One run mixes workers of both versions.
+needs.python310 := $(VENV)/test.stamp $(PROTO_VENV)/stamp
 define suite.python310
 $(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/test.stamp
 $(VENV310)/bin/python -m pytest --numprocesses $(JOBS) -m "not slow and not long" tests/unit/worker tests/unit/proto \
 	tests/integration/test_join.py tests/integration/test_session.py $(ARGS)
 $(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_recovery.py \
 	-k "unmodified_scripts_join or exit_handler_knows or server_crash_loses" $(ARGS)
-$(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
+$(BIN)/python -m pytest tests/e2e/test_python310.py tests/test_structure.py $(ARGS)
 endef
 
 needs.hosts := $(VENV)/test.stamp
@@ -105,13 +109,14 @@ $(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/worker.stamp
 $(BIN)/python -m pytest tests/deployment/test_ssh_hosts.py $(ARGS)
 endef
 
-# The worker patches private interfaces of Python and PyTorch, so both ends of their supported ranges are tested.
-needs.versions := .venv-versions-oldest/stamp .venv-versions-newest/stamp
-suite.versions = for end in oldest newest; do \
-	pytest=".venv-versions-$$end/bin/python -m pytest --numprocesses $(JOBS) -W ignore::FutureWarning -W ignore::UserWarning"; \
-	$$pytest -m "not (extended or slow or long)" $(ARGS) && $$pytest tests/e2e/test_loading_cost.py \
-	$(addprefix tests/integration/test_,attach.py logged_numbers.py partial_loading.py skipped_passes.py split_work.py) \
-	$(ARGS) || exit; done
+# The worker patches private interfaces of Python and PyTorch, so their oldest supported versions are tested too.
+needs.versions := $(OLD_TORCH)/stamp
+OLD_PYTEST = $(OLD_TORCH)/bin/python -m pytest --numprocesses $(JOBS) -W ignore::FutureWarning -W ignore::UserWarning
+define suite.versions
+$(OLD_PYTEST) -m "not (extended or slow or long)" $(ARGS)
+$(OLD_PYTEST) tests/e2e/test_loading_cost.py \
+	$(addprefix tests/integration/test_,attach.py logged_numbers.py partial_loading.py skipped_passes.py split_work.py) $(ARGS)
+endef
 
 # Every direct dependency has the lowest version that pyproject.toml and the other dependencies allow.
 needs.oldest := $(OLDEST)/stamp
@@ -181,7 +186,7 @@ docs: $(VENV)/docs.stamp ## Build the documentation in site/.
 proto: $(PROTO_VENV)/stamp ## Generate the gRPC code.
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)
 
-# With the pip that comes with Python 3.11, the installation takes more than twice as long as with a current one.
+# With the pip that comes with older Pythons, the installation takes more than twice as long as with a current one.
 $(VENV)/bin/python:
 	$(PYTHON) -c 'import sys; sys.exit("loscar needs Python 3.10 or newer, this is " + sys.version.split()[0] if sys.version_info < (3, 10) else 0)'
 	$(PYTHON) -m venv $(VENV)
@@ -210,10 +215,6 @@ $(VENV)/dev.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[dev]'
 	touch $@ $(VENV)/test.stamp $(VENV)/worker.stamp
 
-$(VENV)/long.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
-	$(INSTALL) --editable '.[dev,ray]'
-	touch $@
-
 $(VENV)/docs.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 	$(INSTALL) --editable '.[docs]'
 	touch $@
@@ -224,7 +225,7 @@ $(VENV)/fuzz.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 		&& touch $@ || echo 'atheris cannot be installed here: fuzzing without coverage guidance' >&2
 
 $(PROTO_VENV)/stamp: Makefile
-	$(PYTHON) -m venv $(PROTO_VENV)
+	$(PYTHON310) -m venv $(PROTO_VENV)
 	$(PROTO_VENV)/bin/python -m pip install --quiet --no-compile '$(PROTO_TOOLS)' 'setuptools<81'
 	touch $@
 
@@ -232,35 +233,31 @@ $(WINE_VENV)/stamp: pyproject.toml constraints.txt tests/platforms/wine.sh
 	tests/platforms/wine.sh --install </dev/null
 	touch $@
 
-# This environment takes several gigabytes.
+# This environment takes several gigabytes. Ray and this PyTorch have no build for Python 3.15.
 $(LIBRARIES)/stamp: pyproject.toml constraints.txt examples/libraries/requirements.txt
-	$(PYTHON) -m venv $(LIBRARIES)
-	$(LIBRARIES)/bin/python -m pip install --quiet --no-compile --requirement examples/libraries/requirements.txt grain==0.2.19 --editable '.[test]'
+	$(PYTHON314) -m venv $(LIBRARIES)
+	$(LIBRARIES)/bin/python -m pip install --quiet --no-compile --requirement examples/libraries/requirements.txt grain==0.2.19 --editable '.[test,ray]'
 	touch $@
 
-# So does this one.
+# So does this one, whose programs need older libraries.
 $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
-	$(PYTHON) -m venv $(PROGRAMS)
+	$(PYTHON311) -m venv $(PROGRAMS)
 	$(PROGRAMS)/bin/python -m pip install --quiet --no-compile --requirement tests/e2e/programs-requirements.txt --editable '.[test]'
 	touch $@
 
-python.oldest = $(PYTHON310)
-python.newest = $(PYTHON315)
-packages.oldest := torch==2.4.0 --editable '.[test]'
-packages.newest := --editable '.[test,lightning,huggingface]'
-.venv-versions-%/stamp: pyproject.toml
-	$(python.$*) -m venv --clear $(@D)
+$(OLD_TORCH)/stamp: pyproject.toml
+	$(PYTHON310) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install --quiet uv
-	$(@D)/bin/uv pip install --quiet --python $(@D) $(packages.$*)
+	$(@D)/bin/uv pip install --quiet --python $(@D) torch==2.4.0 --editable '.[test]'
 	touch $@
 
 # pip cannot select the lowest versions.
 $(OLDEST)/stamp: pyproject.toml
-	$(PYTHON) -m venv --clear $(OLDEST)
+	$(PYTHON311) -m venv --clear $(OLDEST)
 	$(OLDEST)/bin/python -m pip install --quiet uv
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct \
 		--editable '.[test,lightning,huggingface,tensorboard,wandb]'
 	touch $@
 
 clean: ## Delete the virtual environments and caches.
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(OLDEST) $(WINE_VENV) .venv-versions-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(OLDEST) $(WINE_VENV) $(OLD_TORCH) .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

@@ -43,7 +43,7 @@ class LoscarError(Exception):
         return self
 
     @property
-    def __notes__(self) -> list[str]:
+    def __notes__(self) -> list[str]:  # type: ignore[override]
         """The hint, which Python shows below a traceback."""
         return [self.hint]
 

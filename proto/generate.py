@@ -1,7 +1,7 @@
 """Generates the protobuf stubs of `loscar_proto`: `python proto/generate.py DIRECTORY`.
 
-`make proto` runs this script with pinned tools, and `make test-all` runs it again to compare the result. The output
-also records the checksum of the .proto file, which `make test` verifies.
+`make proto` runs this script with pinned tools, and the suite `python310` runs it again to compare the result. The
+output also records the checksum of the .proto file, which `make test` verifies.
 """
 
 from __future__ import annotations

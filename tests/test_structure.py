@@ -108,7 +108,7 @@ def test_stub_digest_matches_proto_file() -> None:
 def test_regenerated_stubs_match_committed_stubs(tmp_path: Path) -> None:
     python = ROOT / ".venv-proto" / "bin" / "python"
     if not python.exists():
-        pytest.skip("no .venv-proto: `make test-all` and `make proto` make it")
+        pytest.skip("no .venv-proto: `make proto` and the suite `python310` make it")
     subprocess.run([python, ROOT / "proto" / "generate.py", tmp_path], check=True, timeout=60)
     committed = PACKAGES["loscar_proto"] / "_generated"
     names = {p.name for p in tmp_path.iterdir()}

@@ -13,7 +13,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - python: "3.11"
+          - python: "3.15"
             make-arguments: ""
           - python: "3.10"
             make-arguments: test-extra NAME=python310 TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
@@ -25,7 +25,7 @@ jobs:
           # The last version becomes `python3`. The job for 3.10 needs both, because it trains with both in one run.
           python-version: |
             ${{ matrix.python }}
-            3.11
+            3.15
           cache: pip
           cache-dependency-path: constraints.txt
       # The container tests kill processes and drop packets, which requires root.
@@ -42,7 +42,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - run: python -m pip install --constraint constraints.txt --editable ".[lab,metrics]" hypothesis pytest pytest-timeout

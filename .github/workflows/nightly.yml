@@ -13,7 +13,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       # The container tests kill processes and drop packets, which requires root.
@@ -25,14 +25,12 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - name: Oldest and newest Python and PyTorch
+          - name: Oldest PyTorch
             make-arguments: test-extra NAME=versions
           - name: Oldest dependencies
             make-arguments: test-extra NAME=oldest
           - name: Oldest Python
             make-arguments: test-extra NAME=python310
-          - name: Newest Python
-            make-arguments: test test-extra NAME=rotation PYTHON=python3.15
     name: ${{ matrix.name }}
     steps:
       - uses: actions/checkout@v4
@@ -41,6 +39,6 @@ jobs:
           # The last version becomes `python3`.
           python-version: |
             3.10
-            3.15
             3.11
+            3.15
       - run: make ${{ matrix.make-arguments }} TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu

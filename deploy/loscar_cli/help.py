@@ -67,7 +67,7 @@ class _Parser(ArgumentParser):
 class MainParser(_Parser):
     """Parser of `loscar` itself. Its help lists the commands in groups."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: object = None) -> str:
         lines = []
         for title, commands in COMMAND_GROUPS.items():
             lines.append(f"{title}:")
@@ -99,7 +99,7 @@ class CommandParser(_Parser):
             "--help-all", action=_HelpAll, dest="help", nargs=0, default=argparse.SUPPRESS, help="show all options"
         )
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: object = None) -> str:
         positionals = [action for action in self._actions if not action.option_strings]
         options = [self._option_string_actions[flag] for flag in (*self._main_options, "--help-all")]
         formatter = self._get_formatter()

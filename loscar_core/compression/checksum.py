@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import zlib
+from collections.abc import Callable
 
-crc32 = zlib.crc32
+crc32: Callable[..., int] = zlib.crc32
 with contextlib.suppress(ImportError):
     from isal import isal_zlib
 

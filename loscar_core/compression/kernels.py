@@ -83,7 +83,7 @@ def _choose_codes(integers: Any, codes: Any) -> tuple[float, float]:
     for i in range(GROUP_SIZE):
         total = np.int32(total + np.int16(abs(integers[i])))
         codes[i] = integers[i] < 0
-    threshold = np.int16(min(5 * total // (4 * GROUP_SIZE), 0x7FFF))
+    threshold = np.int16(min(5 * total // (4 * GROUP_SIZE), 0x7FFF))  # type: ignore[arg-type]
     large_total = np.int32(0)
     large_count = np.int16(0)
     for i in range(GROUP_SIZE):

@@ -15,7 +15,7 @@ This module computes with NumPy. After `load_kernels`, it passes whole groups to
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -215,7 +215,7 @@ class Int4Codec(PackedCodec):
         np.maximum(peaks, fmt.MIN_PEAK, out=peaks)
         scaled = groups * (np.float32(7) / peaks)[:, np.newaxis]
         scaled += np.float32(8.5)  # Truncation then rounds to the codes 1 to 15.
-        return (peaks / np.float32(7)).view(np.uint32) >> 16, scaled.astype(np.uint8)
+        return (peaks / np.float32(7)).view(np.uint32) >> np.uint32(16), scaled.astype(np.uint8)
 
 
 class Int2Codec(PackedCodec):
@@ -241,7 +241,7 @@ class Int2Codec(PackedCodec):
 
     def _quantize(self, groups: Floats, peaks: Floats, padding: int) -> tuple[NDArray[np.uint32], Bytes]:
         inverse_steps = np.float32(fmt.PEAK_INTEGER) / np.where(peaks < fmt.MIN_PEAK, np.float32(np.inf), peaks)
-        integers = groups * inverse_steps[:, np.newaxis]
+        integers: NDArray[Any] = groups * inverse_steps[:, np.newaxis]
         np.rint(integers, out=integers)
         squares = np.einsum("ij,ij->i", integers, integers).astype(np.float64)
         codes, products, energies = self._choose_codes(integers, padding)

@@ -30,7 +30,7 @@ from tests.harness.processes.commands import Process, Processes, wait_until
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray: pip install '.[ray]'"),
+    pytest.mark.skipif(find_spec("ray") is None, reason="needs Ray, which `make test-extra NAME=long` installs"),
 ]
 
 TIMEOUT_S = 200.0

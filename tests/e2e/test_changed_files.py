@@ -57,7 +57,7 @@ teacher = load_file("teacher.safetensors")["weight"]
 model = make_model()
 optimizer = torch.optim.Adam(model.parameters(), config["rate"])
 for epoch in range(1, 7):
-    for step, x in enumerate(torch.utils.data.DataLoader(Samples(), 4, num_workers=1)):
+    for step, x in enumerate(torch.utils.data.DataLoader(Samples(), 4, num_workers=1, multiprocessing_context="fork")):
         stop_if_asked(f"{epoch}_{step}")
         optimizer.zero_grad()
         (model(x) - x @ teacher).square().mean().backward()

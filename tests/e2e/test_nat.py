@@ -36,7 +36,8 @@ SCRIPT = """
 import time, torch
 model = torch.nn.Linear(300, 300)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-loader = torch.utils.data.DataLoader(torch.randn(200, 300), batch_size=4, num_workers=1, persistent_workers=True)
+processes = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+loader = torch.utils.data.DataLoader(torch.randn(200, 300), batch_size=4, **processes)
 while True:
     for batch in loader:
         optimizer.zero_grad()

@@ -42,8 +42,8 @@ from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
 
-TESTED_TORCH_VERSION = "2.13.0"
-"""The version in constraints.txt, which the hosts get if the launching machine has no PyTorch."""
+TESTED_TORCH_VERSION = "2.16.0"
+"""The newest version that constraints.txt allows, which the hosts prefer if the launching machine has no PyTorch."""
 
 PROJECT_RUNNERS = frozenset({"uv", "poetry"})
 LOCK_OPTIONS = frozenset({"--frozen", "--locked", "--no-sync", "--"})

@@ -128,7 +128,8 @@ def _is_much_shorter(squares: NDArray[np.float64], speeds: NDArray[np.float64]) 
 def _spread_over_rows(norms: Floats, bounds: Indices) -> NDArray[np.float64]:
     """Return the sum of squares of each row, if that of each block were spread evenly over its values."""
     totals = np.append(0, np.cumsum(np.square(norms, dtype=np.float64)))
-    return np.diff(np.interp(bounds / QUANTIZATION_BLOCK_SIZE, np.arange(totals.size), totals))
+    squares: NDArray[np.float64] = np.diff(np.interp(bounds / QUANTIZATION_BLOCK_SIZE, np.arange(totals.size), totals))
+    return squares
 
 
 def _row_products(first: Floats, second: Floats, starts: Indices) -> NDArray[np.float64]:

@@ -46,7 +46,8 @@ def make_boot_script(name: str, directory: Path) -> str:
     """Return the commands of a machine's first process, which ends when the test process closes its input."""
     # The clone and the interpreters may lie in root's home. An empty directory covers it, and gets only these trees.
     interpreters = [path for path in (PYTHON, PYTHON_310) if path.exists()]
-    trees = sorted({ROOT, Path(sys.prefix), *(path.resolve().parents[1] for path in interpreters)})
+    # The environment may name its interpreter through a link, such as the one that pyenv has for a minor version.
+    trees = sorted({ROOT, Path(sys.prefix), Path(sys.base_prefix), *(p.resolve().parents[1] for p in interpreters)})
     private = {parent for tree in trees for parent in tree.parents if not parent.stat().st_mode & 0o001}
     binds = [(directory / part, Path("/", part)) for part in ("home", "etc/passwd", "etc/ssh")]
     binds += [(tree, tree) for tree in trees]

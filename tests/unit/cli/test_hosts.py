@@ -206,7 +206,8 @@ def test_pytorch_build_suits_the_driver_and_all_gpus(output: str, build: str, mo
 
 
 def test_default_pytorch_is_the_tested_version() -> None:
-    assert f"\ntorch=={TESTED_TORCH_VERSION};" in (ROOT / "constraints.txt").read_text()
+    major, minor, _ = map(int, TESTED_TORCH_VERSION.split("."))
+    assert f"\ntorch<{major}.{minor + 1};" in (ROOT / "constraints.txt").read_text()
 
 
 @pytest.mark.parametrize(("line", "is_cached"), [("six", True), ("-e ./lib", True), ("./lib", False), (".[x]", False)])

@@ -49,5 +49,5 @@ def test_file_in_the_old_format_keeps_it(tmp_path: Path) -> None:
     model, path = nn.Linear(2, 2), tmp_path / "last.pt"
     torch.save(model.state_dict(), path, _use_new_zipfile_serialization=False)
     end_run(model, path)
-    assert torch.load(path)["weight"].eq(7).all()
+    assert torch.load(path, weights_only=False)["weight"].eq(7).all()
     assert not path.read_bytes().startswith(b"PK")

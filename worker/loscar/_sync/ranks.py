@@ -115,13 +115,14 @@ class RankChannel:
         # group by the number of existing groups, so a later group would get a name that is in use.
         try:
             for timeout in (timedelta(seconds=timeout_s), FOLLOWER_TIMEOUT):
-                self._cpu_group = dist.new_group(self.global_ranks, timeout, "gloo", use_local_synchronization=True)
+                group: Any = dist.new_group(self.global_ranks, timeout, "gloo", use_local_synchronization=True)
         except RuntimeError as error:
             raise ConfigError(
                 f"rank {dist.get_rank()} joins, but not all ranks of its worker do: {str(error).splitlines()[0]}"
             ).with_hint(
                 "call join on all ranks; with join(process_group=None), each rank is a worker of its own"
             ) from None
+        self._cpu_group: ProcessGroup = group
         self.uneven_inputs = UnevenInputs(self._cpu_group)
 
     def gather(self, value: T) -> list[T]:

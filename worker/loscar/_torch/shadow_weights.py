@@ -135,8 +135,9 @@ class ShadowWeights:
         """
         for p in self._parameters:
             for tensor in (p.grad, *optimizer.state.get(p, {}).values()):
-                is_dense = type(tensor) is Tensor and tensor.layout is torch.strided
-                if is_dense and tensor.shape == p.shape and tensor.stride() != p.stride():
+                if type(tensor) is not Tensor or tensor.layout is not torch.strided:
+                    continue
+                if tensor.shape == p.shape and tensor.stride() != p.stride():
                     tensor.data = tensor.new_empty_strided(p.shape, p.stride()).copy_(tensor)
 
     def after_step(self, optimizer: Optimizer) -> None:

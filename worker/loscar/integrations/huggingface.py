@@ -267,7 +267,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self._run.global_model_scope.close()
         if self._has_new_results:
             results = {name: getattr(state, name, None) for name in RESULT_FIELDS}
-            counters = (s.state()["attributes"] if hasattr(s, "state") else {} for s in self._stoppers)
+            counters: list[Any] = [s.state()["attributes"] if hasattr(s, "state") else {} for s in self._stoppers]
             self._save_results(state.global_step, json.dumps([results, *counters], default=str))
 
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:

@@ -10,7 +10,7 @@ The training thread owns these objects.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import cache, lru_cache
 from itertools import repeat
@@ -203,7 +203,8 @@ def _dispatch(function: Any, args: Any, kwargs: Any) -> Any:
 
 
 def _reads_known_sizes(call: Call) -> bool:
-    tensor, *dimensions = [*call.leaves, 0] if call.name == "len" else call.leaves
+    arguments: Sequence[Any] = [*call.leaves, 0] if call.name == "len" else call.leaves
+    tensor, *dimensions = arguments
     if not is_pending(tensor):
         return True
     indices = range(tensor.dim())

@@ -29,7 +29,10 @@ Flows = dict[str, set[str]]
 
 RESULT = ""
 
-_OTHER_METHODS = "on_", "validation_", "test_", "__init__", "__repr__", "__str__", "__eq__", "__hash__", "extra_repr"
+_OTHER_METHODS = (
+    *("on_", "validation_", "test_", "extra_repr"),
+    *("__init__", "__repr__", "__str__", "__eq__", "__hash__", "__annotate"),
+)
 """The beginnings of the names of methods that a training pass does not call, including Lightning's hooks."""
 
 _LOGGING_CALLS = frozenset({"print", "log", "log_dict", "info", "debug", "write", "add_scalar"})

@@ -57,7 +57,7 @@ def has_own_cause(error: Exception) -> bool:
 def add_note(error: BaseException, note: str) -> None:
     if note not in getattr(error, "__notes__", ()):
         with suppress(AttributeError):
-            error.__notes__ = [*getattr(error, "__notes__", ()), note]  # type: ignore[attr-defined]
+            error.__notes__ = [*getattr(error, "__notes__", ()), note]
 
 
 def _scale_losses(tensors: Any, factor: float) -> Any:
