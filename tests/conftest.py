@@ -7,6 +7,7 @@ import atexit
 import contextlib
 import faulthandler
 import gc
+import multiprocessing
 import os
 import random
 import signal
@@ -49,6 +50,8 @@ if any(torch.version.startswith(("2.4.", "2.5.")) for torch in distributions(nam
 # With PyTorch and all tests loaded, a full garbage collection takes half a second. Make those rare, and skip the last.
 gc.set_threshold(20_000)
 atexit.register(lambda: "triton" in sys.modules or gc.freeze())  # Triton would report its objects as leaks.
+# Each process of a `DataLoader` would otherwise import PyTorch anew.
+multiprocessing.set_forkserver_preload(["torch._dynamo", "loscar._attach.attach", "pytest"])
 # A commit must get the same verdict every time. `make test-all` draws new examples in each run.
 settings.register_profile("reproducible", derandomize=True)
 settings.register_profile("random", derandomize=False)
