@@ -616,6 +616,7 @@ def test_forked_data_loaders_work_during_a_session(processes: Processes) -> None
         from torch.utils.data import DataLoader, TensorDataset
 
         warnings.filterwarnings("ignore", "This DataLoader will create")  # PyTorch warns on a single core.
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python warns at each such fork.
         model = nn.Linear(6, 2)
         data = TensorDataset(torch.randn(24, 6), torch.randn(24, 2))
         loader = DataLoader(data, batch_size=4, num_workers=2, multiprocessing_context="fork")
