@@ -82,7 +82,7 @@ def choose_stops(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.slow, *[pytest.mark.ci] * (seed < 2)]) for seed in range(16)]
+    "seed", [pytest.param(seed, marks=[pytest.mark.slow, *[pytest.mark.ci] * (seed == 0)]) for seed in range(16)]
 )
 def test_generated_script_that_is_stopped_at_random_steps_writes_the_same_files(
     seed: int, processes: Processes, tmp_path: Path
