@@ -49,9 +49,10 @@ class Prometheus:
         except ConnectionError:
             return None
         except urllib.error.HTTPError as error:
-            if error.code == 503:  # Prometheus is still starting.
-                return None
-            raise AssertionError(f"{arguments}: {error.read().decode()}") from None
+            with error:
+                if error.code == 503:  # Prometheus is still starting.
+                    return None
+                raise AssertionError(f"{arguments}: {error.read().decode()}") from None
         except urllib.error.URLError:
             return None
         assert body["status"] == "success", body
