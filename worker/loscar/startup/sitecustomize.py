@@ -54,10 +54,14 @@ class TorchImportHook:
     def __init__(self, seed: int | None) -> None:
         self._seed = seed
         self._awaited_module = "torch"
+        is_fork_server = any("from multiprocessing.forkserver import" in word for word in getattr(sys, "orig_argv", ()))
+        self._fork_server_pid = os.getpid() if is_fork_server else None
         self._prepare_for_signal: Callable[[int, FrameType | None], bool] | None = None
 
     def on_signal(self, signum: int, frame: FrameType | None) -> None:
         """Act as Python would on a shutdown signal, but without a traceback and without losing training."""
+        if os.getpid() == self._fork_server_pid:
+            return  # A loader's processes would end with it. It ends by itself after the script and its children.
         if self._prepare_for_signal is not None and not self._prepare_for_signal(signum, frame):
             return
         if signum == signal.SIGINT:
@@ -96,7 +100,9 @@ class TorchImportHook:
         gc.disable()
         try:
             from loscar._attach.main_worker import inherit_role
+            from loscar._hooks.loader_processes import shield_loader_processes
 
+            shield_loader_processes()
             if inherit_role(Path(json.loads(os.environ["LOSCAR_ATTACH"])["report_dir"])):
                 return  # A worker's child, such as a loader's process, need not import the worker.
             from loscar._attach.process.script_process import ScriptProcess

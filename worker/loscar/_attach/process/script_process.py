@@ -31,7 +31,6 @@ from loscar._attach.main_worker import is_main_worker, record_role, share_role
 from loscar._attach.process.departure import Departure
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
-from loscar._hooks.frames import is_called_from
 from loscar._hooks.heap import hide_existing_objects
 from loscar._hooks.patches import Patches
 from loscar._hooks.process_exit import EXCEPTHOOK, ExitWatcher, call_before_threads_end
@@ -61,7 +60,7 @@ from loscar_core.project.script_report import (
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
 from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
-from loscar_core.system.processes import call_in_forked_children, terminate_when_unlocked
+from loscar_core.system.processes import terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
 
@@ -105,7 +104,6 @@ class ScriptProcess:
         self._rank_timer.daemon = True
         self._step_patches = Patches()
         self._json_formatter = self._configure_log()
-        call_in_forked_children(_shield_loader_process)
         watch_weight_files(Patches())
         self._is_further_training = TrainingRecord.precedes_this_process(self._report_dir)
         if self._is_further_training:
@@ -367,12 +365,6 @@ class ScriptProcess:
             # After any signal, torchrun exits with the status 1.
             FailureRecord(128 + ranks.stop_signal, "the script was interrupted").write(self._report_dir)
             signal.raise_signal(ranks.stop_signal)
-
-
-def _shield_loader_process() -> None:
-    """Take a loader's process out of the group that is signaled, because a pause needs further batches."""
-    if is_called_from(torch.utils.data.dataloader.__name__) and sys.platform != "win32":  # noqa: TID251
-        os.setpgrp()
 
 
 def _needs_traceback(error: LoscarError) -> bool:
