@@ -12,8 +12,11 @@ from dataclasses import dataclass
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.window_planner import ScriptShape
 
-SERVER_EXIT_HEARTBEATS = 2.5
-"""If the server has not begun to exit this many heartbeat intervals after the main worker, the others train on."""
+SERVER_EXIT_HEARTBEATS = 7.5
+"""If the server has not begun to exit this many heartbeat intervals after the main worker, the others train on.
+
+`loscar launch` waits for the script's process, which takes several seconds to exit on a busy machine.
+"""
 
 MAX_MAIN_EXIT_S = 60.0
 """They also train on if the main worker's loop has stood still for this long without leaving."""
