@@ -16,8 +16,8 @@ jobs:
           python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
-      # The container tests kill processes and drop packets, which requires root.
-      - run: sudo env "PATH=$PATH" bash .ci/run test-all
+      # The container tests kill processes and drop packets, which requires root. The emulated GPU needs a CPU build.
+      - run: sudo env "PATH=$PATH" bash .ci/run test-all TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
   versions:
     runs-on: ubuntu-latest
     timeout-minutes: 90

@@ -276,12 +276,13 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     assert page.title() == "running · LOSCAR"
     assert page.locator("#phase").inner_text().startswith("running · ")
     assert tile(page, "term") == "1"
+    active = int(tile(page, "workers").split()[0])
     victim = run.join("victim")
     events = page.locator("#events li")
     playwright.expect(events.filter(has_text="victim joined")).to_have_count(1)
     playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(1)
     playwright.expect(page.locator("#loss li", has_text="victim")).to_be_visible()
-    active = int(tile(page, "workers").split()[0])
+    wait_until(lambda: int(tile(page, "workers").split()[0]) == active + 1, "the page counts the worker")
     victim.signal_group(signal.SIGKILL)
     left = events.filter(has_text="victim left")
     playwright.expect(left).to_have_count(1)
@@ -289,7 +290,7 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(0)
     playwright.expect(page.locator("#loss li", has_text="victim")).to_contain_text("(left)")
     playwright.expect(page.locator("#announce")).to_contain_text("victim left")
-    assert int(tile(page, "workers").split()[0]) == active - 1
+    assert int(tile(page, "workers").split()[0]) == active
     before = int(tile(page, "round").replace(",", ""))
     wait_until(lambda: int(tile(page, "round").replace(",", "")) > before, "the page shows a later round")
     assert activity.errors == []

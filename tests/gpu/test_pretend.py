@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
 from filelock import FileLock
 
 from tests.harness.processes.commands import Processes
@@ -24,7 +25,12 @@ from tests.harness.processes.commands import Processes
 DIRECTORY = Path(__file__).parent
 TESTS = DIRECTORY.parent
 
-pytestmark = [pytest.mark.slow, pytest.mark.cold_start, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cold_start,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(torch.backends.cuda.is_built(), reason="the pretend GPU needs PyTorch's build for CPUs"),
+]
 
 Build = Callable[[str], Path]
 
