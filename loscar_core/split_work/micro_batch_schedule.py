@@ -276,10 +276,10 @@ class MicroBatchScheduler:
         able = [w for w in able if not w.report.is_leaving or w is self.main]  # That one stays until the pause.
         if able and not self._awaits_returns:
             self._assign(self._relieve_failing(able), now)
+        self._rescue.update_doubts(self.workers.values())
         self._retry_passed(connected, able)
 
         # The other loops wait for the ticks of a disconnected worker, so a plan is due as soon as these become free.
-        self._rescue.update_doubts(self.workers.values())
         self.plan_due_s = min((self._find_release_s(w) for w in self.workers.values() if w.held), default=math.inf)
 
         # Summarize the plan for the workers.

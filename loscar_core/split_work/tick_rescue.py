@@ -52,6 +52,7 @@ class TickRescue:
         """Give a loop that skips forward those of the `lost` ticks that form whole micro-batches of its own."""
         shape = ScriptShape(worker.cells_per_step, worker.report.steps_per_group)
         ahead = split_ranges(lost, max(self.retried_end, worker.report.position))[1]
+        ahead = split_ranges(ahead, self.find_stop(worker))[0]  # A tick in doubt may yet be lost, and need its own try.
         if cells := list(islice(shape.iter_whole_cells(ahead), MAX_HELD_MICRO_BATCHES)):
             worker.queue = merge_ranges([*cells, *worker.queue])
             self.retried_end = cells[-1][1]

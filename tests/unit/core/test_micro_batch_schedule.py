@@ -353,6 +353,17 @@ def test_lost_batch_is_retried_once_because_it_may_have_caused_the_crash() -> No
     assert scheduler.ledger.watermark.tick == 10 * TICKS_PER_STEP
 
 
+def test_quick_restart_retries_the_batch_that_its_crashed_process_still_holds() -> None:
+    scheduler, quarter = MicroBatchScheduler(HEARTBEAT_S), TICKS_PER_STEP // 4
+    scheduler.end.expected_steps = 100
+    assert request(scheduler, b"crashed", 0.0) == [0, 3]
+    request(scheduler, b"main", 0.0, position=8 * quarter, trained=((3 * quarter, 4 * quarter),))
+    scheduler.on_leave(b"crashed", 0.1, may_return=True)
+    request(scheduler, b"main", 0.1, position=8 * quarter)
+    request(scheduler, b"restart", 0.2)
+    assert request(scheduler, b"restart", 0.1 + WINDOW_S)[:3] == [0, 3, 4]
+
+
 def test_loop_with_larger_micro_batches_retries_only_those_that_are_lost_entirely() -> None:
     assert request(lose_micro_batches(3, 9), b"large", 0.0, per_step=1)[:2] == [4, 8]
 
