@@ -241,8 +241,8 @@ class RemoteHost:
     async def _attach(self, job: dict[str, Any] | None) -> None:
         """Continue with the host's `job` of this run, or without one, wait until the run can use a new job."""
         if job is not None:
-            job["variables"] = self._spec.variables
-            self._spec = JobSpec(**job)
+            fields: dict[str, Any] = job | {"variables": self._spec.variables}
+            self._spec = JobSpec(**fields)
             self.phase = HostPhase.RUNNING
         elif self.is_main:
             self._launch.record_main_job(is_active=False)

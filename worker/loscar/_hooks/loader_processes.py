@@ -30,6 +30,7 @@ def shield_loader_processes() -> None:
         threading.Thread(target=_end_with, args=[multiprocessing.parent_process()], daemon=True).start()
         load_batches(*args, **kwargs)
 
+    # `Patches.wrap` would import the whole worker into each process that only loads batches.
     setattr(LOADING_LOOP.owner, LOADING_LOOP.name, load_shielded)
 
 
