@@ -101,6 +101,13 @@ def format_duration(seconds: float) -> str:
     return f"{value:.3g} {unit}" if value < 100 else f"{value:.0f} {unit}"
 
 
+def format_estimate(seconds: float) -> str:
+    """Format a duration without the digits that an estimate cannot support."""
+    if seconds < 120:
+        return f"{seconds:.0f} s" if seconds >= 1 else f"{seconds:.1f} s"
+    return f"{seconds / 60:.{int(seconds < 600)}f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
+
+
 def format_bytes(count: float) -> str:
     """Format a number of bytes for display: `1.2 MB`."""
     for unit in ("B", "kB", "MB", "GB"):

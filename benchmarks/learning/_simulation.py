@@ -138,7 +138,8 @@ def simulate(
 ) -> dict[str, float]:
     """Simulate `loscar launch`. Return the loss, which is NaN after a divergence, and the first machine's share.
 
-    The result also has the run's rounds, bytes and virtual seconds, and the bytes that the last machine has uploaded.
+    The result also has the run's rounds, bytes, virtual seconds and steps for each average, and the bytes that the last
+    machine has uploaded.
 
     Args:
         speeds: Each machine's speed relative to the first one's.
@@ -156,7 +157,8 @@ def simulate(
     try:
         result = simulation.run()
     except DivergedError:
-        return {"loss": math.nan, "share": 1 / sum(speeds), "rounds": 0, "bytes": 0, "upload_bytes": 0, "seconds": 0}
+        counts = dict.fromkeys(("rounds", "bytes", "upload_bytes", "seconds", "steps_per_average"), 0.0)
+        return {"loss": math.nan, "share": 1 / sum(speeds), **counts}
     main = simulation.scripts[0]
     return {
         "loss": main.validate(),
@@ -165,6 +167,7 @@ def simulate(
         "bytes": sum(result.wire_up + result.wire_down),
         "upload_bytes": result.wire_up[-1],
         "seconds": result.status.elapsed_s,
+        "steps_per_average": result.status.steps_per_average or 0.0,
     }
 
 

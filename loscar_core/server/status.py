@@ -22,6 +22,7 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.accounting import finite_or_none
 from loscar_core.server.ending.run_ending import ALL_WORKERS_DONE, LOOP_HAS_ENDED
+from loscar_core.server.equal_loss import Averaging
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.state import ServerPhase
@@ -41,6 +42,12 @@ JOIN_AND_LEAVE_S = 0.7
 
 On a fast machine and link, this time is almost 0, so the highest possible speedup leaves it out.
 """
+
+MIN_BUSY_SERVER_FRACTION = 0.5
+"""A server that computes or waits for a core during this part of the time sets the pace of the rounds."""
+
+MAX_THROUGHPUT_SPREAD = 1.3
+"""The middle of a range of throughputs up to this ratio is about as exact as the estimate of the useful fraction."""
 
 
 def status_field(default: T, text: str, heading: str = "") -> T:
@@ -243,6 +250,21 @@ class RunStatus:
         None, "Lowest speedup that the measurements allow, or null. It is also known if `speedup` is too uncertain."
     )
     max_speedup: float | None = status_field(None, "Highest speedup that the measurements allow, or null.")
+    steps_per_average: float | None = status_field(
+        None, "Mean number of a worker's optimizer steps between two averages of a weight; null if unknown."
+    )
+    top_k_fraction: float = status_field(0.0, "Fraction of the workers' steps that have arrived in top-k messages.")
+    useful_fraction: float | None = status_field(
+        None, "Estimated fraction of the steps with which the script alone would reach the same loss, or null."
+    )
+    equal_loss_speedup: float | None = status_field(
+        None,
+        "Estimated speedup to an equal loss: the throughput times `useful_fraction`; null if either is unknown.",
+        "to an equal loss",
+    )
+    limited_by: str = status_field(
+        "", "What keeps that speedup below the workers' total speed: link, server or script; otherwise empty."
+    )
     duration_s: float = status_field(0.0, "`elapsed_s` plus the seconds that workers have spent without a server.")
     shares: tuple[ShareStatus, ...] = status_field((), "Every worker that has trained, with the largest share first.")
     progress: float | None = status_field(
@@ -339,6 +361,7 @@ def build_status(
     bytes_in: int = 0,
     bytes_out: int = 0,
     first_round: int = 0,
+    busy_s: float = 0.0,
     phase: str | None = None,
     rejections: Sequence[RejectionStatus] = (),
 ) -> RunStatus:
@@ -346,6 +369,7 @@ def build_status(
 
     Args:
         first_round: First round that this server process committed; 0 if there is none yet.
+        busy_s: Seconds in which this server process has computed or waited for a core.
         phase: Phase to report in place of the machine's.
     """
     phase = phase or machine.phase.value
@@ -409,7 +433,7 @@ def build_status(
     if finished and machine.split_run.scheduler.ledger.done:
         counts = machine.split_run.scheduler.counts
         status = replace(status, micro_batches=counts.known, micro_batches_note=ESTIMATE_NOTE * counts.is_estimate)
-    return _with_account(status, machine)
+    return _with_equal_loss(_with_account(status, machine), machine, busy_s)
 
 
 def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> RunStatus:
@@ -420,6 +444,8 @@ def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> R
         round=replica.position.round,
         digest=replica.digest,
         top_k_workers=tuple(aggregator.top_k_senders.values()),
+        steps_per_average=aggregator.updates.steps_per_average,
+        top_k_fraction=aggregator.updates.top_k_fraction,
         memory_policy=aggregator.memory_policy.name,
         sync_interval_s=aggregator.planner.tuner.pause_s,
     )
@@ -490,6 +516,34 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
         alone_eta_s=alone_eta_s,
         speedup=gain.alone_s and gain.alone_s / total_s,
         shares=tuple(sorted(shares, key=lambda share: -share.share_fraction)),
+    )
+
+
+def _with_equal_loss(status: RunStatus, machine: ServerStateMachine, busy_s: float) -> RunStatus:
+    """Return `status` with the speedup to an equal loss. It is calibrated only for split work with the default rule."""
+    has_default_rule = machine.config.split_work and TrainingPolicy.for_run(machine.config).whitens
+    if not has_default_rule or status.steps_per_average is None:
+        return status
+    if status.min_speedup is None or status.max_speedup is None:
+        return status
+    largest = status.shares[0]
+    averaging = Averaging(largest.share_fraction, status.steps_per_average, status.top_k_fraction)
+    useful_fraction = averaging.estimate_useful_fraction()
+    if status.speedup is None and status.max_speedup > MAX_THROUGHPUT_SPREAD * status.min_speedup:
+        return replace(status, useful_fraction=useful_fraction)
+
+    assert machine.handler.aggregator is not None
+    throughput = status.speedup or (status.min_speedup + status.max_speedup) / 2
+    limit = averaging.find_limit(
+        throughput,
+        num_steps=max(1, machine.accountant.workers[largest.name].steps),
+        is_server_busy=busy_s > MIN_BUSY_SERVER_FRACTION * machine.handler.aggregator.updates.duration_s,
+    )
+    return replace(
+        status,
+        useful_fraction=useful_fraction,
+        equal_loss_speedup=throughput * useful_fraction,
+        limited_by="" if limit is None else limit.value,
     )
 
 

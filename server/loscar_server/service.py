@@ -39,7 +39,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import HostStatus, RunStatus, build_status
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.memory import release_freed_memory
-from loscar_core.system.processes import read_usage
+from loscar_core.system.processes import ProcessUsage, read_usage
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import sanitize_text
 from loscar_proto.convert.messages import batch_server_messages, decode_worker_message
@@ -145,6 +145,7 @@ class ParameterService:
         self._downloads = ModelDownloads(machine, self.admission, on_effect, allocate_copy)
         self._stop_replicated = asyncio.Event()
         self._last_status_call_s = -math.inf
+        self._usage = ProcessUsage(cpu_s=0.0, cpu_wait_s=0.0, memory_bytes=0)
         self._finished_s = -math.inf
 
     # --- streams --------------------------------------------------------------------------------------------
@@ -342,20 +343,21 @@ class ParameterService:
         await self.admission.parse_request(pb.StatusRequest, data, context)
         self._last_status_call_s = self.clock()
         status = replace(self.current_status(), timelines={})  # Every `loscar join` polls this over its slow link.
-        with contextlib.suppress(OSError):  # The process may have no file descriptor left.
-            status = replace(status, **read_usage(os.getpid())._asdict())
         context.set_compression(grpc.Compression.Deflate)
         await context.send_initial_metadata(())  # Without this call, gRPC ignores the compression of a unary reply.
         return pb.StatusReply(json=to_json(status))
 
     def current_status(self) -> RunStatus:
         now = self.clock()
+        with contextlib.suppress(OSError):  # The process may have no file descriptor left.
+            self._usage = read_usage(os.getpid())
         status = build_status(
             self.machine,
             now,
             bytes_in=self.streams.bytes_in,
             bytes_out=self.streams.bytes_out,
             first_round=self.first_round,
+            busy_s=self._usage.cpu_s + self._usage.cpu_wait_s,
             # The run is reported as running until its final checkpoint has been written.
             phase=(ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase).value,
             rejections=self.admission.rejections.status(now),
@@ -369,7 +371,7 @@ class ParameterService:
             replace(shown, route=routes.get(shown.address, ""), bytes_transferred=self.streams.count_bytes(member.peer))
             for shown, member in zip(status.members, self.machine.members.workers(), strict=True)
         )
-        return replace(status, members=members, warnings=warnings, hosts=self.hosts)
+        return replace(status, members=members, warnings=warnings, hosts=self.hosts, **self._usage._asdict())
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self.admission.parse_request(pb.StopRequest, data, context)

@@ -56,6 +56,10 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     else:
         assert "fast alone would need about" in watcher.out
         assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)
+    assert final.useful_fraction is not None
+    assert 0.9 < final.useful_fraction < 1
+    for summary in watcher.out, (output / "report.html").read_text(encoding="utf-8"):
+        assert "Estimated speedup to an equal loss: " in summary
     assert [share.name for share in final.shares] == ["fast", "slow"]
     num_fast, num_slow = (int(re.findall(r"computed (\d+) of the script's", worker.err)[0]) for worker in workers)
     assert (

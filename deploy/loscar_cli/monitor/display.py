@@ -14,6 +14,7 @@ from rich.text import Text
 from typing_extensions import Self
 
 from loscar_cli.monitor import status_text
+from loscar_cli.monitor.gain_text import format_gain
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import COLUMNS, NUM_SUMMARY_COLUMNS, format_member_cells
 from loscar_core.server.status import RunStatus
@@ -86,7 +87,7 @@ class StatusDisplay:
         parts: list[RenderableType] = [*_render_headline(fields, width)]
         if status.progress is not None:
             parts.append(Padding(ProgressBar(total=1.0, completed=status.progress), 0))  # Padding ends the line.
-        parts += map(Text, status_text.format_gain(status))
+        parts += map(Text, format_gain(status))
         if not status.members:
             return Group(*parts)
 

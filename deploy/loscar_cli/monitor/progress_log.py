@@ -7,12 +7,8 @@ import logging
 from collections.abc import Callable, Collection
 
 from loscar_cli.log_format import WarningLine
-from loscar_cli.monitor.status_text import (
-    advise_on_main_worker,
-    describe_departure,
-    format_progress,
-    list_summary_lines,
-)
+from loscar_cli.monitor.gain_text import advise_on_main_worker
+from loscar_cli.monitor.status_text import describe_departure, format_progress, list_summary_lines
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus

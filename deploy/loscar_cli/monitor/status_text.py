@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import fields
 from typing import Any
 
 from loscar_cli.log_format import DetailLine
+from loscar_cli.monitor.gain_text import (
+    MAX_LISTED_SHARES,
+    format_equal_loss_speedup,
+    format_gain,
+    format_no_help,
+    format_speedup,
+)
 from loscar_cli.monitor.run_state import RunState, find_run_state, list_absences
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
-from loscar_core.units import format_bytes, format_duration
+from loscar_core.units import format_bytes, format_duration, format_estimate
 
 NO_VALUE = "–"
 MISSED_HEARTBEATS_UNTIL_SILENT = 3
@@ -43,13 +49,6 @@ NUM_SUMMARY_COLUMNS = list(COLUMNS).index("idle_fraction") + 1
 """Number of leading `COLUMNS` that are shown by default. The other columns are protocol details."""
 _RUN_HEADINGS = _headings(RunStatus)
 SHARE_COLUMNS = ("batches", "time saved", "time alone")
-MAX_LISTED_SHARES = 16
-
-SLOW_MAIN_FACTOR = 3.0
-"""A main worker counts as slow if another worker would run the script more than this many times as fast."""
-
-MAX_HELD_BACK_SPEEDUP = 0.9
-"""Below this speedup, the usual overhead no longer explains why a run is slower than its fastest worker."""
 
 
 def format_field(name: str, value: Any) -> str:
@@ -157,95 +156,13 @@ def format_host_problems(hosts: Iterable[HostStatus]) -> list[str]:
     return [f"Host {host.name} {host.state}: {host.reason}" for host in hosts if host.reason]
 
 
-def format_gain(status: RunStatus, *, lists_shares: bool = True) -> list[str]:
-    """Return lines that compare the run with its fastest worker alone; none if only one worker has trained.
-
-    Args:
-        lists_shares: Whether to add a line for each worker, in columns that need a monospaced font.
-    """
-    if len(status.shares) < 2:
-        return []
-    lines = []
-    if status.alone_s is not None:
-        work = "these steps" if status.config.get("split_work") else "as many samples"
-        lines += [
-            f"{status.fastest_worker} alone would need about {format_estimate(status.alone_s)} for {work}.",
-            f"The run does {status.speedup:.2f}× as much work per second (throughput, not time to equal loss).",
-        ]
-    elif status.max_speedup is not None:
-        lines += [
-            f"The run does {_format_speedup(status)} as much work per second as {status.fastest_worker} alone "
-            "(throughput, not time to equal loss).",
-            DetailLine("This is a range because workers had to wait for a core, or their steps are short or few."),
-        ]
-    elif status.phase == "finished":
-        lines.append("The gain is unknown, because no worker has computed enough steps to measure its speed.")
-    if lists_shares:
-        lines += _list_shares(status)
-    return [*lines, *advise_on_main_worker(status)]
-
-
-def _list_shares(status: RunStatus) -> list[str]:
-    shares = status.shares[:MAX_LISTED_SHARES]
-    width = max(len(share.name) for share in shares)
-    lines = [f"  {share.name:{width}}  {_format_share(share, status)}" for share in shares]
-    if num_hidden := len(status.shares) - len(shares):
-        lines.append(f"  and {num_hidden} more workers")
-    return lines
-
-
-def _format_speedup(status: RunStatus) -> str:
-    """Return the speedup, or its range if one number could be false. The range must be known."""
-    if status.speedup is not None:
-        return f"{status.speedup:.2f}×"
-    assert status.min_speedup is not None
-    assert status.max_speedup is not None
-    # Rounding outward keeps the range true.
-    return f"{math.floor(10 * status.min_speedup) / 10:.1f} to {math.ceil(10 * status.max_speedup) / 10:.1f}×"
-
-
-def advise_on_main_worker(status: RunStatus) -> list[str]:
-    """Return a line with the remedy if the main worker is much slower than another, unless the run is fast anyway."""
-    speeds = {share.name: share.relative_speed for share in status.shares}
-    main, fastest = status.main_worker, status.fastest_worker
-    is_held_back = status.config.get("split_work") and (status.min_speedup or 0.0) <= MAX_HELD_BACK_SPEEDUP
-
-    # A small share of the batches proves nothing: a main worker that cannot skip gets few, however fast it is.
-    if not is_held_back or (speed := speeds.get(main)) is None or SLOW_MAIN_FACTOR * speed >= 1:
-        return []
-    return [
-        f"The main worker, {main}, has {speed:.0%} of the speed of {fastest}, and the others wait for its loop and its "
-        f"evaluations. Launch on {fastest}, or use `--hosts` with `--main-worker {fastest}`."
-    ]
-
-
-def _format_share(share: ShareStatus, status: RunStatus) -> str:
-    text = f"{share.share_fraction:4.0%} of the batches"
-    if share.helps and share.saved_s is not None:
-        text += f", saved about {format_estimate(share.saved_s)}"
-    elif share.helps is False:
-        text += f", {_format_no_help(status)}"
-    return f"{text}; alone, it would need about {format_estimate(share.alone_s)}" if share.alone_s else text
-
-
-def _format_no_help(status: RunStatus) -> str:
-    return "did not help" if status.phase == "finished" else "does not help"
-
-
 def format_share_cells(share: ShareStatus, status: RunStatus) -> list[str]:
     """Format a worker's share in the order of `SHARE_COLUMNS`."""
     saved = f"about {format_estimate(share.saved_s)}" if share.helps and share.saved_s else NO_VALUE
     if share.helps is False:
-        saved = _format_no_help(status)
+        saved = format_no_help(status)
     alone_s = status.alone_s if share.name == status.fastest_worker else share.alone_s
     return [f"{share.share_fraction:.0%}", saved, f"about {format_estimate(alone_s)}" if alone_s else NO_VALUE]
-
-
-def format_estimate(seconds: float) -> str:
-    """Format a duration without the digits that an estimate cannot support."""
-    if seconds < 120:
-        return f"{seconds:.0f} s" if seconds >= 1 else f"{seconds:.1f} s"
-    return f"{seconds / 60:.{int(seconds < 600)}f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def format_phase(status: RunStatus, state: RunState | None = None) -> str:
@@ -274,7 +191,9 @@ def format_headline(status: RunStatus, state: RunState | None = None) -> dict[st
     if status.validation_loss is not None:
         headline["validation loss"] = format_field("loss", status.validation_loss)
     if status.speedup or status.max_speedup:
-        headline["throughput"] = _format_speedup(status)
+        headline["throughput"] = format_speedup(status)
+    if status.useful_fraction is not None:
+        headline["to an equal loss"] = format_equal_loss_speedup(status)
     num_workers = len(status.shares or status.members)
     headline["workers"] = str(num_workers) if status.phase == "finished" else _format_worker_counts(status)
     if status.hosts:

@@ -30,6 +30,7 @@ from loscar_core.server.aggregation.round_planner import Pace
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.equal_loss import UpdateLog
 from loscar_core.server.inclusion_table import InclusionTable
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, MIN_DEADLINE_S, Member, MemberState
@@ -66,6 +67,7 @@ class SyncAggregator(Aggregator):
         weighting: Chooses the weights of all contributions, including those of stragglers.
         straggler_buffers: The stragglers' latest buffers, which the final round averages with the others.
         top_k_senders: The names of the workers that have sent top-k messages, by slot.
+        updates: The lengths and kinds of the workers' updates, from which the run's gain is estimated.
         initial_checksum: Checksum of the run's initial model, or None if this server has begun with a later one.
     """
 
@@ -91,6 +93,7 @@ class SyncAggregator(Aggregator):
         self.straggler_buffers: dict[int, dict[str, tuple[float, Floats]]] = {}
         self.members = members
         self.top_k_senders: dict[int, str] = {}
+        self.updates = UpdateLog()
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
         self._started_s = math.inf  # When the run's first round opened, if that was on this server.
@@ -238,7 +241,7 @@ class SyncAggregator(Aggregator):
 
         # The first bucket also describes the training behind the whole update.
         if message.bucket == 0:
-            self._record_steps(member, message, accumulator.plan)
+            self._record_steps(member, message, accumulator.plan, now)
         if not accumulator.add(member.slot, message):
             return False
 
@@ -257,7 +260,7 @@ class SyncAggregator(Aggregator):
             self.barrier.on_bucket_received(member, message.bucket, now)
         return True
 
-    def _record_steps(self, member: Member, message: Contribution, plan: RoundPlan) -> None:
+    def _record_steps(self, member: Member, message: Contribution, plan: RoundPlan, now: float) -> None:
         member.stats.contribution_bytes = 0
         member.stats.local_steps = message.local_steps
         member.stats.overlap_steps = message.overlap_steps
@@ -267,6 +270,9 @@ class SyncAggregator(Aggregator):
         num_drained = plan.count_drained(splits_work=self.config.split_work)
         covered = num_drained / self.replica.vector.size if plan.kind.is_regular else 0.0
         self.weighting.on_contribution(member.name, member.incarnation, message, covered, is_straggler=is_straggler)
+        if plan.kind.is_regular and self.planner.pace is Pace.TUNED:
+            fraction = plan.count / self.replica.vector.size
+            self.updates.record(message.update_steps, fraction, now, is_top_k=plan.top_k > 0)
 
     def _record_rate(self, member: Member, plan: RoundPlan, now: float, *, has_arrived: bool) -> None:
         # The first rounds of a lone worker are too small to show the rate that the model needs.

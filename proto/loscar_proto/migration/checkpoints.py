@@ -50,6 +50,7 @@ def migrate_checkpoint(metadata: Mapping[str, str], arrays: NamedArrays) -> Name
             _drop_hashes_of_format_2(message.account.loop)
         if 2 <= message.format <= 4:
             _estimate_steps_of_workers(message)
+        if 2 <= message.format < FORMAT_VERSION:
             message.format = FORMAT_VERSION
             return {**arrays, "state": np.frombuffer(message.SerializeToString(), np.uint8)}
     return arrays

@@ -150,7 +150,8 @@ def test_real_runs_match_schemas_and_cover_every_field(real_runs: list[RunOutput
     described = {name for definition in definitions for name in definition["properties"]}
     from_scripts = {"total_steps", "validation_loss", "validation_step"}  # tests/e2e/test_gain.py has such a run.
     from_scripts.add("catch_up_step")
-    described -= {"alone_s", "alone_eta_s", "speedup"}  # The gain is unknown in a short run, and on a busy host.
+    # The gain is unknown in a short run, and on a busy host.
+    described -= {"alone_s", "alone_eta_s", "speedup", "useful_fraction", "equal_loss_speedup"}
     assert described - set().union(*(_non_null_fields(run.metrics) for run in everything)) == from_scripts
     assert (
         set(schema_of("summary")["properties"]) - set().union(*(_non_null_fields(run.summary) for run in everything))

@@ -16,6 +16,7 @@ from operator import attrgetter, itemgetter
 from typing import Any
 
 from loscar_cli.monitor import status_text
+from loscar_cli.monitor.gain_text import format_gain
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.run_state import FAILURE_REASONS, describe_failure, find_run_state, list_absences
 from loscar_core.protocol.messages import LeaveReason
@@ -168,7 +169,7 @@ class StatusHistory:
         if status.phase == "finished":
             gain = status_text.format_summary(status, lists_shares=False)
         else:
-            gain = "\n".join(status_text.format_gain(status, lists_shares=False))
+            gain = "\n".join(format_gain(status, lists_shares=False))
         return {
             "instance": self.instance,
             "sample": self.number,
