@@ -199,9 +199,14 @@ def test_script_that_marks_its_crash_in_a_file_does_not_crash_again(processes: P
 
 
 @pytest.mark.slow
-def test_main_worker_among_others_gets_its_variables_and_files_back(processes: Processes, tmp_path: Path) -> None:
-    """The best evaluation precedes the pause, because the model overfits."""
-    setup = "import time; best, history = 9.0, []; model[0].weight.register_hook(lambda _: time.sleep(0.1))"
+@pytest.mark.parametrize("main_pass_s", ["0.1", "0.5"])
+def test_main_worker_among_others_gets_its_variables_and_files_back(
+    main_pass_s: str, processes: Processes, tmp_path: Path
+) -> None:
+    """The best evaluation precedes the pause, because the model overfits. A slow worker skips the pause's last step."""
+    setup = """import os, time
+best, history = 9.0, []
+model[0].weight.register_hook(lambda _: time.sleep(float(os.environ.get("PASS_S", 0.1))))"""
     update = """loss.backward(); optimizer.step()
     if step % 10 == 0:
         history.append(evaluate(model).item())
@@ -214,7 +219,7 @@ def test_main_worker_among_others_gets_its_variables_and_files_back(processes: P
     main, other = (Project(processes, tmp_path / name, source, ["train.py"]) for name in ("main", "other"))
     (main.directory / "stop").symlink_to("step:25:SIGINT")
     command = "--", sys.executable, "train.py"
-    launch = processes.loscar(*LAUNCH, "--min-workers", "2", *command, cwd=main.directory)
+    launch = processes.loscar(*LAUNCH, "--min-workers", "2", *command, cwd=main.directory, PASS_S=main_pass_s)
     joined = processes.loscar("join", launch.wait_for_join_url(), "--name", "other", *command, cwd=other.directory)
     assert launch.wait(120) == 128 + signal.SIGINT, launch.err
     paused = main.read_files()

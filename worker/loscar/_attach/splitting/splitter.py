@@ -200,7 +200,9 @@ class Splitter:
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back, and save the optimizers."""
         save = self._group.ask("an early end", Leader.interrupt_loop)
-        if save is not None and save.step not in self.local_state.list_snapshots():
+        # A pause saves its snapshot after this worker's last update, possibly in a later step that it has skipped.
+        # Saving the earlier step would delete the snapshot's optimizers.
+        if save is not None and save.step > max(self.local_state.list_snapshots(), default=0):
             self.local_state.save_optimizers(save)
 
     def finish(self) -> None:
