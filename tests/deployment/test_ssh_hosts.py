@@ -357,6 +357,7 @@ def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(options: str,
         assert "the checkpoint of run-1 is on box" in output_of(other, ConfigError.exit_code)
 
     launch = hosts.launch(arguments, before=before)
+    launch.wait_for_output("gpu1 joined", WAIT_S)  # Until then, the host may get the main worker's list of batches.
     wait_for_batches(hosts.gpu1)
     speed_up(hosts.gpu1, hosts.box if "box" in options else hosts.laptop)
     assert "Resuming run-1" in output_of(launch)

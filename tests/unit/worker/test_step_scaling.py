@@ -139,6 +139,31 @@ def test_share_of_a_step_is_exact_once_the_whole_step_is_assigned(held: Any, fro
     assert cursor.share_of_step(0) == share
 
 
+@pytest.mark.parametrize("make", [optim.AdamW, partial(optim.SGD, momentum=0.9)])
+@pytest.mark.parametrize(("state_age", "kept_fraction"), [(1, 1.0), (11, 0.9**10), (10**6, 0.0)])
+def test_restored_momentum_decays_for_the_steps_that_the_others_have_taken(
+    make: Any, state_age: int, kept_fraction: float
+) -> None:
+    """The others have reached the minimum meanwhile, so any further movement raises the loss."""
+
+    def coast(state_age: int) -> float:
+        weight = torch.zeros(4, requires_grad=True)
+        optimizer = make([weight], lr=0.01, weight_decay=0.0)
+        for _ in range(200):
+            weight.grad = torch.ones(4)
+            optimizer.step()
+        weight.data.zero_()
+        scaler = OptimizerScaler(optimizer, missed_steps=0, state_age=state_age)
+        for _ in range(50):
+            weight.grad = torch.zeros(4)
+            with ExitStack() as undo:
+                scale_update(optimizer, scaler.plan(optimizer, rate_factor=1.0, own_stride=1.0), undo)
+                optimizer.step()
+        return weight[0].item()
+
+    assert coast(state_age) / coast(0) == pytest.approx(kept_fraction, abs=1e-3)
+
+
 @pytest.mark.parametrize(("cls", "expected_rate"), [(optim.SGD, 1.0), (optim.Adam, 2.0)])
 def test_backoff_of_the_server_returns_only_sgd_to_the_rate_of_the_script(cls: type, expected_rate: float) -> None:
     weight = torch.ones(4, requires_grad=True)

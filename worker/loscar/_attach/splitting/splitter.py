@@ -189,8 +189,8 @@ class Splitter:
             self.tell(lambda splitter: splitter.optimizers.add(optimizer, has_state=True))
             return False
         step = self._group.ask("the first update", Leader.find_current_step)
-        self.local_state.restore_optimizer(optimizer, step, self.settings.first_step)
-        self.tell(lambda splitter: splitter.optimizers.add(optimizer, has_state=has_stepped(optimizer)))
+        age = step - self.local_state.restore_optimizer(optimizer, step, self.settings.first_step)
+        self.tell(lambda splitter: splitter.optimizers.add(optimizer, has_state=has_stepped(optimizer), state_age=age))
         return step > self.settings.first_step
 
     def scale_update(self, optimizer: Optimizer, undo: ExitStack) -> None:

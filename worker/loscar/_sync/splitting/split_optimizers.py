@@ -38,10 +38,14 @@ class SplitOptimizers:
         self._stats = servers.stats
         self._sync.copies_sweeps = False  # `plan_save` makes these copies, between two of the script's steps.
 
-    def add(self, optimizer: Optimizer, *, has_state: bool) -> None:
-        """Prepare for an optimizer's first update, which lacks the run's earlier steps unless it `has_state`."""
+    def add(self, optimizer: Optimizer, *, has_state: bool, state_age: int = 0) -> None:
+        """Prepare for an optimizer's first update, which lacks the run's earlier steps unless it `has_state`.
+
+        Args:
+            state_age: Number of the script's steps since that state was saved.
+        """
         missed_steps = 0 if has_state else max(self.num_model_steps, self._stats.script_steps[0] - 1)
-        self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
+        self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps, state_age if has_state else 0)
 
     def plan_update(self, optimizer: Optimizer) -> UpdatePlan:
         scaler = self._scalers[optimizer]

@@ -46,6 +46,9 @@ SPIKE_FACTOR, MEAN_NORM_RATE = 3.0, 0.1
 
 NUM_SAMPLED_TENSORS, NUM_SAMPLED_VALUES = 8, 1024
 
+MAX_STATE_AGE = 256
+"""This limits the exponent that lets a restored momentum decay, because SGD keeps its old one if β becomes 0."""
+
 MAX_MEASURED_STEPS = 1 << 13
 """This limits the measurement of shrinking steps to a few seconds."""
 
@@ -63,10 +66,15 @@ UpdatePlan = Sequence[GroupScaling]
 
 
 class OptimizerScaler:
-    """Plans the learning rates and the momentum of an optimizer whose state lacks the run's first `missed_steps`."""
+    """Plans the learning rates and the momentum of an optimizer whose state lacks the run's first `missed_steps`.
 
-    def __init__(self, optimizer: Optimizer, missed_steps: int) -> None:
+    Args:
+        state_age: Number of the script's steps that the others have taken since the optimizer's state was saved.
+    """
+
+    def __init__(self, optimizer: Optimizer, missed_steps: int, state_age: int = 0) -> None:
         self._missed_steps = missed_steps
+        self._state_age = min(state_age, MAX_STATE_AGE)
         self._step_lengths: list[float] = []
         if missed_steps > WARMUP_UPDATES:
             self._step_lengths = measure_shrinking_steps(optimizer, min(2 * missed_steps, MAX_MEASURED_STEPS))
@@ -110,7 +118,10 @@ class OptimizerScaler:
             self._strength = 0.0
         rate_factor = _round_factor(rate_factor**self._strength)
         s = _round_factor(min(own_stride, MAX_SCALED_WORKERS) ** self._strength)
-        is_scaled = max(rate_factor, s) > 1
+
+        # A restored momentum would repeat progress that the others have made since, so it first decays for their steps.
+        decay_steps = max(s, self._state_age) if self._num_updates == 1 else s
+        is_scaled = max(rate_factor, decay_steps) > 1
 
         # RMSprop has no bias correction, so its steps are too long until its mean square has built up. That must not
         # take a larger part of the script than on one machine, so this change does not fade in.
@@ -128,7 +139,7 @@ class OptimizerScaler:
                     beta = float(max(read_momenta(group).values(), default=0.0))
                     factor *= (1 - beta**s) / (1 - beta)
                 if momentum is not Momentum.NONE:
-                    momentum_exponent = s
+                    momentum_exponent = decay_steps
             plan.append(GroupScaling(factor, momentum_exponent, alpha_exponent))
         return plan
 
