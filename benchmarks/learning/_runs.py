@@ -190,5 +190,5 @@ def train(
                 for name in ("speedup", "min_speedup", "max_speedup", "alone_s", "duration_s", "micro_batches")
             }
             result["link_bytes"] = [commands.close_link(name) for name in commands.processes if name not in machines]
-            result |= {name: status[name] for name in ("top_k_workers", "top_k_fraction", "steps_per_average")}
+            result |= {name: status[name] for name in ("top_k_workers", "steps_per_average")}
         return result

@@ -10,7 +10,8 @@ DiLoCo averages in float32 after that many steps, which needs 15 times the uploa
 line could carry. For each case, the first seed chooses the outer rate and momentum of DiLoCo, and the learning rate of
 SparseLoCo. The speedup to an equal loss is defined as in `thin_link.py`, and excludes the time for the final exchange.
 
-    python benchmarks/learning/rare_averages.py                       25 minutes on two cores
+    python benchmarks/learning/rare_averages.py                       up to an hour on two cores
+    python benchmarks/learning/rare_averages.py --no-peers            without DiLoCo and SparseLoCo
     python benchmarks/learning/rare_averages.py --reuse-baselines     only LOSCAR, after a change of the rule
 """
 
@@ -38,6 +39,7 @@ from loscar_core.server.coordination import link_verdict
 NUM_PARAMETERS, UPLOAD_BITS_PER_S, DOWNLOAD_FACTOR = 100_000_000, 10_000_000, 5
 BITS_PER_AVERAGE = 8 * payload_size(WireDtype.INT2, NUM_PARAMETERS)
 MAX_SWEEP_LENGTH = 8
+PEERS = {"diloco": "DiLoCo", "sparseloco": "SparseLoCo"}
 HELD_OUT = "long_ngram"
 """Never choose a rule or a constant by the results of this script."""
 
@@ -70,7 +72,7 @@ def simulate(make: Callable[[], Recipe], case: Case, seed: int) -> dict[str, flo
     return result | {"use": 8 * result["upload_bytes"] / UPLOAD_BITS_PER_S / (result["seconds"] or math.inf)}
 
 
-def measure_baselines(
+def measure_peers(
     trainings: _trainings.Trainings, data: Path, seeds: list[int], script: str, case: Case
 ) -> dict[str, Any]:
     """Return the losses of DiLoCo and SparseLoCo at their best settings, and those settings."""
@@ -94,9 +96,9 @@ def measure_baselines(
 
 
 def find_speedups(result: dict[str, Any], case: Case, curve: list[float]) -> list[float]:
-    """Return the speedups to an equal loss of LOSCAR, DiLoCo and SparseLoCo, given the script's losses alone."""
+    """Return the speedups to an equal loss of LOSCAR and of the result's peers, given the script's losses alone."""
     loss, share = (fmean(run[name] for run in result["loscar"]) for name in ("loss", "share"))
-    others = (quality.equivalent_length(fmean(result[name]["losses"]), curve) for name in ("diloco", "sparseloco"))
+    others = (quality.equivalent_length(fmean(result[name]["losses"]), curve) for name in PEERS if name in result)
     return [quality.equivalent_length(loss, curve) / share, *(case.machines * length for length in others)]
 
 
@@ -104,13 +106,17 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=LONG_SCRIPTS, default=list(LONG_SCRIPTS))
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="MACHINES:STEPS")
-    parser.add_argument("--reuse-baselines", action="store_true", help="keep the recorded runs without LOSCAR")
+    baselines = parser.add_mutually_exclusive_group()
+    baselines.add_argument("--reuse-baselines", action="store_true", help="keep the recorded runs without LOSCAR")
+    baselines.add_argument("--no-peers", action="store_true", help="compare LOSCAR only with the script alone")
     _trainings.add_options(parser)
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     data = quality.prepare_data(arguments.data_dir)
     trainings = _trainings.Trainings(arguments, data)
     recorded = _tables.load("rare_averages") if arguments.reuse_baselines else None
+    if recorded and (missing := [name for name in arguments.cases if name not in recorded["cases"]]):
+        parser.error(f"--reuse-baselines needs recorded cases, and the result lacks {', '.join(missing)}")
 
     def measure_curve(script: str) -> list[float]:
         train = partial(trainings.train_baseline, script, 1.0)
@@ -118,12 +124,13 @@ def main() -> int:
 
     def measure(name: str, script: str) -> dict[str, Any]:
         case = CASES[name]
-        baselines = (
-            recorded["cases"][name][script] if recorded else measure_baselines(trainings, data, seeds, script, case)
-        )
+        if recorded:
+            peers = recorded["cases"][name][script]
+        else:
+            peers = {} if arguments.no_peers else measure_peers(trainings, data, seeds, script, case)
         run = partial(simulate, partial(make_recipe, script, data), case)
         prefix = f"rare-{script}-{case.machines}-{case.interval}"
-        return baselines | {"loscar": [trainings.compute(f"{prefix}-{seed}", partial(run, seed)) for seed in seeds]}
+        return {**peers, "loscar": [trainings.compute(f"{prefix}-{seed}", partial(run, seed)) for seed in seeds]}
 
     scripts = arguments.scripts
     curves = (
@@ -140,7 +147,8 @@ def main() -> int:
         means = "Geometric mean", map(geometric_mean, zip(*speedups, strict=True)), fmean(uses)
         for label, values, use in (*zip(labels, speedups, uses, strict=True), means):
             rows.append([*CASES[name], label, *(f"{value:.2f}" for value in values), f"{use:.0%}"])
-    headings = ["Machines", "Steps for each average", "Script", "LOSCAR", "DiLoCo", "SparseLoCo", "Upload in use"]
+    methods = ["LOSCAR", *(label for name, label in PEERS.items() if name in cases[arguments.cases[0]][scripts[0]])]
+    headings = ["Machines", "Steps for each average", "Script", *methods, "Upload in use"]
     return _bench.finish("rare_averages", arguments, {"seeds": seeds, "alone": curves, "cases": cases}, headings, rows)
 
 
