@@ -39,7 +39,10 @@ CLOCK = r"\d\d:\d\d:\d\d "
 TIMED_LINE = r"step \d+|\w+ sends and receives|Waiting until the run is saved|.* has waited for|.* every machine runs"
 """The lines that appear only if enough time passes, or if the host is busy."""
 
-TIMED_GAIN_LINE = rf"{TIMED_LINE}|\w+ alone would need|The run does|The gain is unknown|The main worker|\w+ joined$"
+TIMED_GAIN_LINE = (
+    rf"{TIMED_LINE}|\w+ alone would need|The run does|The gain is unknown|The main worker|\w+ joined$"
+    r"|Estimated speedup to an equal loss: |.* limits it: "
+)
 """The form of the gain depends on the measured speeds, and the other machine's arrival on the time of a poll."""
 
 INVITATION = [
