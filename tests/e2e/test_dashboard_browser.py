@@ -397,6 +397,7 @@ def test_hidden_dashboard_and_report_say_how_the_run_has_stopped(
     playwright.expect(dashboard.locator("#loss li", has_text="desktop")).to_be_visible()
     playwright.expect(dashboard.locator("#phase")).to_have_text(re.compile("^running"))
     losses = dashboard.locator("#headline div:has(dt:text-is('loss')) dd, #workers td[data-label=loss]")
+    playwright.expect(losses.first).not_to_have_text("–")  # The run's loss can follow a worker's by one heartbeat.
     assert len(set(losses.all_inner_texts())) == 1
 
     dashboard.evaluate(HIDE_TAB)
