@@ -41,7 +41,7 @@ class Calibration(NamedTuple):
     top_k_worth: float
 
 
-CALIBRATION = Calibration(workers=12.0, steps=800.0, top_k_worth=0.7)
+CALIBRATION = Calibration(workers=11, steps=350, top_k_worth=0.45)
 
 
 class Averaging(NamedTuple):

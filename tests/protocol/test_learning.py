@@ -12,13 +12,18 @@ from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
 from benchmarks import _tables
-from benchmarks.learning import _scripts
+from benchmarks.learning import _scripts, estimated_speedup, rare_averages
 from benchmarks.learning._simulation import simulate, train_data_parallel
 from benchmarks.learning.regression import CASES, LONG_CASE
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.server.equal_loss import CALIBRATION
 
 MIN_TOLERANCE = 0.015
 """Three seeds can end almost alike by chance, whereas one seed has differed by 1.2% between two CPUs."""
+
+
+def find_tolerance(losses: list[float]) -> float:
+    return max(max(losses) - min(losses), MIN_TOLERANCE * losses[0])
 
 
 def make_demanding_recipe() -> _scripts.Recipe:
@@ -33,8 +38,24 @@ def make_demanding_recipe() -> _scripts.Recipe:
 def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: str) -> None:
     record = _tables.load("regression")
     losses = record["losses"][case]
-    tolerance = max(max(losses) - min(losses), MIN_TOLERANCE * losses[0])
-    assert CASES[case](record["seeds"][0]) <= losses[0] + tolerance
+    assert CASES[case](record["seeds"][0]) <= losses[0] + find_tolerance(losses)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.timeout(600)
+def test_rare_averages_keep_the_home_line_busy_and_end_as_low_as_recorded() -> None:
+    record = _tables.load("rare_averages")
+    losses = [run["loss"] for run in record["cases"]["2:256"]["long_mlp"]["loscar"]]
+    make_recipe = partial(_scripts.make_recipe, "long_mlp", Path())
+    result = rare_averages.simulate(make_recipe, rare_averages.CASES["2:256"], record["seeds"][0])
+    assert result["share"] == pytest.approx(0.5, abs=0.03), "a machine that trains alone would also end low"
+    assert result["use"] >= 0.7
+    assert result["loss"] <= losses[0] + find_tolerance(losses)
+
+
+def test_estimated_speedup_has_the_constants_that_the_recorded_results_call_for() -> None:
+    assert estimated_speedup.calibrate(list(estimated_speedup.load_cases())) == CALIBRATION
 
 
 @pytest.mark.long

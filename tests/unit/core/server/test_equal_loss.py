@@ -71,8 +71,8 @@ def test_many_workers_with_frequent_averages_are_limited_by_the_script() -> None
 
 def test_narrow_range_of_the_throughput_still_gives_one_number_and_a_wide_one_only_a_bound() -> None:
     narrow, wide = (train(steps_per_average=16, core_wait=fraction) for fraction in (0.1, 0.8))
-    assert "Estimated speedup to an equal loss: 1.9×." in summarize(narrow)
-    assert "Estimated speedup to an equal loss: at most 2.0×." in summarize(wide)
+    assert "Estimated speedup to an equal loss: 1.8×." in summarize(narrow)
+    assert "Estimated speedup to an equal loss: at most 1.9×." in summarize(wide)
     assert build_status(wide.machine, wide.now).equal_loss_speedup is None
 
 
