@@ -122,6 +122,17 @@ SUMMARIES: dict[str, Callable[[], Table]] = {
         {"Fleet": "Setup"},
         where=lambda row: "Geometric mean" in row["Script"],
     ),
+    "rare_averages:summary": lambda: select(
+        "rare_averages",
+        ("Machines", "Steps for each average", "LOSCAR", "Upload in use"),
+        {"LOSCAR": "Speedup to an equal loss"},
+        where=lambda row: row["Script"] == "Geometric mean",
+    ),
+    "estimated_speedup:summary": lambda: select(
+        "estimated_speedup",
+        ("Runs", "Cases", "Median error", "All errors", "Median error of the throughput"),
+        where=lambda row: row["Scripts"] == "Held out",
+    ),
     "drift:summary": accuracy_by_partition,
     "one_machine:summary": lambda: select("one_machine", ("Script", "Alone (s)", "With `launch` (s)", "Extra time")),
     "large_model:summary": lambda: select(
