@@ -70,7 +70,9 @@ class Joined(Stage):
             return
         if self._block.exits_on_finish:
             raise RunFinishedExit
-        if self._training.endless_loop.is_endless(self._worker.group.gather):
+        # With uneven inputs, only some ranks reach this step, so the check would wait for the others forever.
+        group = self._worker.group
+        if not group.may_have_uneven_inputs and self._training.endless_loop.is_endless(group.gather):
             log.info("the run has finished, and the script's loop has no end, so it is interrupted", extra=KEY_FACT)
             raise RunFinishedInterrupt if expects_interrupt() else RunFinishedExit
 
