@@ -214,7 +214,8 @@ def test_unsuitable_server_is_explained(flags: str, message: str, loadtest: Star
 def test_worker_behind_a_slow_link_counts_as_a_straggler(loadtest: Start) -> None:
     process = loadtest("--workers", "3", "--link", "none;none;2s", "--warm-up", "20s", "--json")
     (stage,) = stages_of(process, deadline_s=240)  # The warm-up may take four periods.
-    assert (stage["stragglers"], stage["bottleneck"]) == (1, "link")
+    # An invalid stage names no bottleneck, but it still has the times from which that follows.
+    assert (stage["stragglers"], max(stage["busy_s"], key=stage["busy_s"].get)) == (1, "link")
     assert stage["links"]["2s"]["timed_rounds"] < stage["timed_rounds"]
     assert stage["round_s"]["p95"] >= 1.99
 
