@@ -58,6 +58,10 @@ class OneWayLinkModel:
                 return end_s
         return arrival_s
 
+    def count_queue_beyond(self, now_s: float, wait_s: float) -> float:
+        """Return the seconds that the queued bytes still need after `wait_s` seconds of transmission from `now_s`."""
+        return max(0.0, self._free_at_s - self._transmission_end(now_s, wait_s))
+
     def _sample_retransmission_s(self, num_bytes: int) -> float:
         """Draw the time by which lost packets delay a chunk. TCP delivers in order, so later chunks wait as well."""
         if not self.spec.loss:
@@ -91,9 +95,16 @@ class OrderedChannel:
     model: OneWayLinkModel
     bytes_sent: int = 0
     last_arrival_s: float = 0.0
+    _last_urgent_s: float = 0.0
 
     def send(self, now: float, num_bytes: int) -> float:
         """Account for a message of `num_bytes` that is sent at `now`, and return its arrival time."""
         self.bytes_sent += num_bytes
         self.last_arrival_s = max(self.last_arrival_s, self.model.compute_arrival_time(now, num_bytes))
         return self.last_arrival_s
+
+    def send_urgent(self, now: float, num_bytes: int, max_wait_s: float) -> float:
+        """Like `send`, but the message passes the queued bytes that the link cannot send within `max_wait_s`."""
+        saved_s = self.model.count_queue_beyond(now, max_wait_s)
+        self._last_urgent_s = max(self._last_urgent_s, self.send(now, num_bytes) - saved_s)
+        return self._last_urgent_s

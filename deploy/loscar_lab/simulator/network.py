@@ -3,6 +3,7 @@
 A message waits for its sender's CPU, then for the link, and then for its receiver's CPU. As in real processes, the
 server works on one bucket while others are in flight, but a worker encodes its whole contribution before it sends the
 first message, and merges the aggregate after the commit. Each of the two takes half of the worker's CPU time.
+Heartbeats, their replies and assignments wait only for the data that a real send window would hold.
 
 With a payload scale, one bucket may stand for many of a real run. The server and the downlinks would have handled most
 of those while the others were still being uploaded, so both get a head start.
@@ -23,6 +24,7 @@ from loscar_core.protocol.messages import (
     AggregateChunk,
     Commit,
     Contribution,
+    Heartbeat,
     HeartbeatReply,
     ServerMessage,
     WorkerMessage,
@@ -38,6 +40,7 @@ from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
+from loscar_proto.rpc.flow_control import TARGET_QUEUE_DELAY_S
 from loscar_proto.rpc.outbox import MIN_MESSAGE_BYTES
 
 FRAME_BYTES = 14
@@ -200,7 +203,10 @@ class SimulatedNetwork:
         for _ in range(num_fragments - 1):
             arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
             self._events.call_at(arrival_s, partial(self._server.on_transfer, peer, arrival_s))
-        arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
+        if isinstance(message, Heartbeat):
+            arrival_s = worker.uplink.send_urgent(self._events.now, size // num_fragments, TARGET_QUEUE_DELAY_S)
+        else:
+            arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
         pipeline = _Pipeline(num_buckets, size / (worker.uplink.model.spec.rate_bytes_per_s or math.inf))
         deliver = partial(self._deliver_to_server, peer, message, pipeline)
         process = partial(self._server_processor.submit, aggregate_s, deliver, pipeline.head_start_s())
@@ -213,13 +219,16 @@ class SimulatedNetwork:
             self._pipeline = _Pipeline()
 
     def _send_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage, size: int) -> None:
+        arrive = partial(self._on_arrival_at_worker, worker, peer, message)
+        if isinstance(message, HeartbeatReply | MicroBatchAssignment):
+            self._events.call_at(worker.downlink.send_urgent(self._events.now, size, TARGET_QUEUE_DELAY_S), arrive)
+            return
         head_start_s = 0.0
         if isinstance(message, AggregateChunk) and (rate := worker.downlink.model.spec.rate_bytes_per_s):
             head_start_s = self._pipeline.head_start_s(size / rate)
         arrival_s = worker.downlink.send(self._events.now - head_start_s, size)
-        self._events.call_at(arrival_s, partial(self._on_arrival_at_worker, worker, peer, message))
-        if isinstance(message, HeartbeatReply | MicroBatchAssignment):
-            return
+        self._events.call_at(arrival_s, arrive)
+
         # A real outbox is empty once its messages are on the link. Waiting for their arrival would leave the link idle
         # between the chunks of a snapshot, and count rounds that are in flight as a backlog.
         sent_s = max(self._events.now, arrival_s - worker.downlink.model.spec.delay_s)
@@ -245,7 +254,9 @@ class SimulatedNetwork:
         if worker.peer != peer:
             return
         worker.session.receive(message)
-        worker.awaits_reply &= not isinstance(message, HeartbeatReply)
+        if isinstance(message, HeartbeatReply):
+            worker.awaits_reply = False
+            worker.rtt_s = self._events.now - message.timestamp_ns / 1e9
         self._on_delivery(worker)
 
     def _on_closed(self, worker: SimulatedWorker, peer: int, error: LoscarError | None) -> None:
