@@ -36,7 +36,8 @@ from loscar_core.server.coordination.link_verdict import harmless_rate
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.server.status import HostStatus, RunStatus, build_status
+from loscar_core.server.status import HostStatus, RunStatus
+from loscar_core.server.status_builder import build_status
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.memory import release_freed_memory
 from loscar_core.system.processes import ProcessUsage, read_usage

@@ -21,7 +21,7 @@ from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity, MemberState
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.server.status import build_status
+from loscar_core.server.status_builder import build_status
 from tests.harness.protocol.cluster import Cluster, SimWorker, make_cluster
 from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer
 from tests.harness.protocol.slow_link import FAST_S, ConstantSteps, SlowLink

@@ -29,7 +29,8 @@ from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.server.status import RunStatus, build_status
+from loscar_core.server.status import RunStatus
+from loscar_core.server.status_builder import build_status
 from loscar_core.system.plugins import load_method
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.cpu import Processor

@@ -13,7 +13,8 @@ from loscar_cli.monitor.trackers import status_scalars
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
 from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES, Activity, encode_span
-from loscar_core.server.status import MAX_TIMELINES, MemberStatus, RunStatus, build_status
+from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_core.server.status_builder import MAX_TIMELINES, build_status
 from loscar_proto.convert.status_json import from_json, to_json
 from tests.harness.protocol.scripted_server import ScriptedServer
 

@@ -10,7 +10,7 @@ import pytest
 from loscar_core.protocol.checkpoint import RunAccount
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, Validation, WorkerReport, WorkReport
 from loscar_core.server.accounting import MAX_WARNINGS, Accountant
-from loscar_core.server.status import build_status
+from loscar_core.server.status_builder import build_status
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
 from tests.harness.protocol.scripted_server import ScriptedServer

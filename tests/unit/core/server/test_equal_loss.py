@@ -10,7 +10,7 @@ from loscar_cli.monitor.status_text import format_headline, format_summary
 from loscar_core.protocol.config import OuterStepMode
 from loscar_core.protocol.messages import Heartbeat, WorkerReport, WorkReport
 from loscar_core.server.equal_loss import Averaging, Limit, UpdateLog
-from loscar_core.server.status import build_status
+from loscar_core.server.status_builder import build_status
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from tests.harness.protocol.scripted_server import ScriptedServer
 

@@ -33,7 +33,7 @@ from loscar_core.server.membership.member import CallerIdentity, MemberStats
 from loscar_core.server.phases.training import Training
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.server.status import build_status
+from loscar_core.server.status_builder import build_status
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
     DatasetProbe,

@@ -6,7 +6,7 @@ from loscar_cli.monitor.status_text import format_headline, format_member_cells,
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import Heartbeat, WorkerReport
 from loscar_core.server.accounting import MAX_WARNINGS
-from loscar_core.server.status import build_status
+from loscar_core.server.status_builder import build_status
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from tests.harness.protocol.scripted_server import ScriptedServer
 

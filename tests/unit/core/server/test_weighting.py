@@ -10,7 +10,7 @@ import pytest
 
 from loscar_core.protocol.config import Aggregation, OuterStepMode
 from loscar_core.server import effects as fx
-from loscar_core.server.status import build_status
+from loscar_core.server.status_builder import build_status
 from loscar_core.worker.contribution_builder import UnsentSteps
 from tests.harness.protocol.scripted_server import ScriptedServer
 
