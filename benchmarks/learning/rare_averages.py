@@ -3,8 +3,7 @@
 The long scripts stand for a model of 100 million parameters: the links and the CPUs are charged for that many values.
 The first machine is beside the server. Each other one has 10 Mbit/s of upload and 50 of download, so one average in
 int2 takes 21 s. A case sets the duration of a step, and thereby the steps in that time. LOSCAR has its default
-settings, except that all machines start together, and that a sweep has at most eight rounds, because the rounds of
-these tiny models must still hold whole rows.
+settings, except that all machines start together, and that the rounds and buckets are scaled to these tiny models.
 
 DiLoCo averages in float32 after that many steps, which needs 15 times the upload. SparseLoCo gets the bits that the
 line could carry. For each case, the first seed chooses the outer rate and momentum of DiLoCo, and the learning rate of
@@ -19,7 +18,8 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -33,6 +33,9 @@ from benchmarks import _bench, _tables
 from benchmarks.learning import _diloco, _simulation, _sparseloco, _trainings, quality
 from benchmarks.learning._scripts import LONG_SCRIPTS, Recipe, make_recipe
 from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.protocol import round_plan
+from loscar_core.protocol.buckets import Bucket, make_buckets
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation import autotune
 from loscar_core.server.coordination import link_verdict
 
@@ -57,17 +60,33 @@ class Case(NamedTuple):
 CASES = {str(case): case for case in (Case(2, 64), Case(2, 256), Case(2, 512), Case(4, 128), Case(8, 64))}
 
 
+@contextmanager
+def divide_like_large_model(size: int) -> Iterator[None]:
+    """Give the rounds of a model with `size` parameters the structure that a large model's have.
+
+    The outer step needs whole rows, so a round is one bucket. Turns have no outer step, and need many buckets.
+    """
+
+    def make_small_buckets(count: int, buffer_size: int, sizes: TransferSizes, large: int | None) -> tuple[Bucket, ...]:
+        return make_buckets(count, buffer_size, sizes, large or sizes.alignment)
+
+    has_large_buckets = property(lambda tuner: tuner.turns.count == 1, lambda _tuner, _value: None)
+    first_bytes = payload_size(WireDtype.INT4, size) / MAX_SWEEP_LENGTH
+    with (
+        mock.patch.multiple(autotune, MAX_SWEEP_LENGTH=MAX_SWEEP_LENGTH, INITIAL_ROUND_BYTES=first_bytes),
+        mock.patch.object(autotune.AutoTuner, "has_large_buckets", has_large_buckets, create=True),
+        mock.patch.object(round_plan, "make_buckets", make_small_buckets),
+    ):
+        yield
+
+
 def simulate(make: Callable[[], Recipe], case: Case, seed: int) -> dict[str, float]:
     """Return the result of `_simulation.simulate`, with the fraction of the last machine's upload that it has used."""
     recipe = make()
     run_s = BITS_PER_AVERAGE / UPLOAD_BITS_PER_S / case.interval * recipe.steps / case.machines
     link = f"rtt=40ms,up={UPLOAD_BITS_PER_S}bit,down={DOWNLOAD_FACTOR * UPLOAD_BITS_PER_S}bit"
     size = sum(parameter.numel() for parameter in recipe.model.parameters())
-    first_bytes = payload_size(WireDtype.INT4, size) / MAX_SWEEP_LENGTH
-    with (
-        mock.patch.multiple(autotune, MAX_SWEEP_LENGTH=MAX_SWEEP_LENGTH, INITIAL_ROUND_BYTES=first_bytes),
-        mock.patch.object(link_verdict, "must_wait", return_value=False),
-    ):
+    with divide_like_large_model(size), mock.patch.object(link_verdict, "must_wait", return_value=False):
         result = _simulation.simulate(make, (1,) * case.machines, seed, run_s, link, NUM_PARAMETERS / size)
     return result | {"use": 8 * result["upload_bytes"] / UPLOAD_BITS_PER_S / (result["seconds"] or math.inf)}
 

@@ -10,7 +10,9 @@ and grow, because the buffers that change come first and an unchanged bucket cos
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.units import ceil_div
@@ -33,6 +35,25 @@ class Bucket:
     @property
     def size(self) -> int:
         return self.stop - self.start
+
+
+class Turn(NamedTuple):
+    """The turn `number` of `num_turns`, in which a worker sends its buckets. By default, it sends all of them."""
+
+    number: int = 0
+    num_turns: int = 1
+
+    def select(self, buckets: Sequence[Bucket], sweep: int) -> Sequence[Bucket]:
+        """Return the worker's part of a round's parameter buckets, or all of them if it might get none.
+
+        Example:
+            >>> buckets = make_buckets(1 << 16)
+            >>> [[bucket.index for bucket in Turn(1, 2).select(buckets, sweep)] for sweep in range(3)]
+            [[1, 3], [0, 2], [1, 3]]
+        """
+        if len(buckets) < self.num_turns:
+            return buckets
+        return buckets[(self.number + sweep) % self.num_turns :: self.num_turns]
 
 
 def make_buckets(

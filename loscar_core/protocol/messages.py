@@ -212,6 +212,7 @@ class Contribution:
         has_averaged_momentum: Whether the worker's optimizers average their gradients, as Adam does.
         is_quarantined: Whether a server has discarded the worker's recent updates, so that its successor does so too.
         wire_dtype: Dtype of the parameters in `values`, or None for `RoundPlan.wire_dtype`.
+        num_turns: The worker has sent one in this many buckets of parameters; 0 if it has sent all.
     """
 
     number: int
@@ -234,6 +235,7 @@ class Contribution:
     has_averaged_momentum: bool = False
     is_quarantined: bool = False
     wire_dtype: WireDtype | None = None
+    num_turns: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,7 @@ class TrainingPolicy:
         widest_tuned_dtype: The widest wire dtype that the auto-tuner chooses.
         may_choose_top_k: Whether the server may give a slow link top-k messages. The options must leave that open, and
             only the delay-corrected merge keeps the changes that such a message omits.
+        may_take_turns: Whether workers with slow uploads may take turns. Shards could disagree about that.
         saves_cpu_time: Whether the auto-tuner prefers fewer rounds, because their CPU time delays the end of a script.
         tunes_early: Whether the workers report their speeds so soon that the auto-tuner need not wait for heartbeats.
         spares_lone_worker: Whether a lone worker beside the server gets rare and lossless rounds.
@@ -75,6 +76,7 @@ class TrainingPolicy:
     reason_without_stragglers: str | None
     widest_tuned_dtype: WireDtype
     may_choose_top_k: bool
+    may_take_turns: bool
     saves_cpu_time: bool
     tunes_early: bool
     spares_lone_worker: bool
@@ -105,6 +107,10 @@ class TrainingPolicy:
             # up for only part of the omitted steps.
             has_outer_momentum = splits_work
 
+        keeps_unsent_changes = is_default and merge == MergeKind.DELAY_CORRECTED.value
+        has_default_rounds = leaves_encoding_open and config.has_automatic_pace and config.shard.count == 1
+        has_default_rule = keeps_unsent_changes and limited_by is None and config.aggregation is None
+
         return TrainingPolicy(
             method=method,
             merge=merge,
@@ -125,7 +131,8 @@ class TrainingPolicy:
             reason_without_stragglers=_find_reason_without_stragglers(config, method),
             # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script.
             widest_tuned_dtype=WireDtype.INT8 if splits_work else WireDtype.FLOAT32,
-            may_choose_top_k=is_default and merge == MergeKind.DELAY_CORRECTED.value and allows_top_k,
+            may_choose_top_k=keeps_unsent_changes and allows_top_k,
+            may_take_turns=splits_work and has_default_rounds and has_default_rule,
             saves_cpu_time=splits_work,
             tunes_early=splits_work,
             spares_lone_worker=splits_work,

@@ -3,7 +3,7 @@
 One machine reaches the run's loss with a fraction of the script's steps, the *useful fraction*. The batches of the
 worker with the largest share count fully. Those of the others are worth less if there are many of them, if they take
 many steps between two averages, or if they arrive in top-k messages. With k for the inverse of the largest share, and
-H for the steps of a worker in one update, a batch of the others is worth
+H for the steps of a worker between two averages, a batch of the others is worth
 
     w = 1 / (1 + (k / k₀)² + (k - 1) H / H₀)
 
@@ -49,7 +49,7 @@ class Averaging(NamedTuple):
 
     Attributes:
         largest_share: The largest fraction of the batches that one worker has computed, in (0, 1].
-        steps_per_average: Mean number of a worker's optimizer steps in one update.
+        steps_per_average: Mean number of a worker's optimizer steps between two averages of a weight.
         top_k_fraction: Fraction of the batches that have arrived in top-k messages.
     """
 
@@ -103,8 +103,8 @@ class UpdateLog:
         self._top_k_work = 0.0
         self._steps_times_work = 0.0
 
-    def record(self, num_steps: int, model_fraction: float, now: float, *, is_top_k: bool) -> None:
-        """Record an update that holds `num_steps` optimizer steps for this fraction of the model."""
+    def record(self, num_steps: float, model_fraction: float, now: float, *, is_top_k: bool) -> None:
+        """Record an update for this fraction of the model, whose previous average was `num_steps` steps ago."""
         work = num_steps * model_fraction
         self._work += work
         self._top_k_work += work * is_top_k
@@ -119,7 +119,7 @@ class UpdateLog:
 
     @property
     def steps_per_average(self) -> float | None:
-        """Mean number of steps in an update, or None before the first one with a step."""
+        """Mean number of steps between two averages, or None before the first update with a step."""
         return self._steps_times_work / self._work if self._work else None
 
     @property

@@ -299,6 +299,7 @@ class MicroBatchAssignment:
         rate_backoff: How much of their scaled learning rate SGD and RMSprop give up, from 0 for none to 1 for all.
         rate_decisions: The main worker's, or None if its script makes none or it is not there to make them.
         is_last: Whether no further ticks follow, because the loop is leaving or the run pauses at `frontier`.
+        turn, num_turns: The `Turn` in which the worker sends its buckets; 0 turns if it sends all of them.
     """
 
     frontier: int
@@ -314,6 +315,8 @@ class MicroBatchAssignment:
     rate_backoff: float = 0.0
     rate_decisions: RateDecisions | None = None
     is_last: bool = False
+    turn: int = 0
+    num_turns: int = 0
 
     def __post_init__(self) -> None:
         are_shares_valid = 0 < self.largest_share <= 1 <= self.cells_per_step and 0 <= self.rate_backoff <= 1

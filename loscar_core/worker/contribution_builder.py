@@ -10,6 +10,7 @@ import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import NonFiniteError
+from loscar_core.protocol.buckets import Turn
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, RunningStatistics, diff_buffers
 from loscar_core.protocol.model_layout import Layout
@@ -79,6 +80,7 @@ class ContributionBuilder:
         loss, first_loss, num_edits, is_leaving, is_quarantined: These fields of the next contribution.
         has_unknown_momentum, has_averaged_momentum: Its fields that describe the optimizers.
         upload_dtype: The latest `HeartbeatReply.upload_dtype`.
+        turn: The turn from the latest `MicroBatchAssignment`.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
@@ -97,6 +99,7 @@ class ContributionBuilder:
         self.is_leaving = False
         self.is_quarantined = False
         self.upload_dtype: WireDtype | None = None
+        self.turn = Turn()
         self.script_steps: list[int] = []
 
     def build(
@@ -118,18 +121,19 @@ class ContributionBuilder:
             NonFiniteError: If the local model contains NaN or infinity.
         """
         plan = open_round.plan
-        update_steps = run_steps = 0
         if values is not None:
-            update_steps = self.unsent_steps.steps_in(plan.count, total_steps)
-            run_steps = self._count_run_steps(plan.count, total_steps)
             indexer = open_round.indexer
             self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
         buffers = self._statistics.without_resets(buffers, replica.buffers)
         buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
-            record = open_round.contribute(values, buffer_changes, number, self.upload_dtype)
+            record = open_round.contribute(values, buffer_changes, number, self.upload_dtype, self.turn)
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
+        update_steps = run_steps = 0
+        if values is not None:
+            update_steps = self.unsent_steps.steps_in(record.count, total_steps)
+            run_steps = self._count_run_steps(record.count, total_steps)
         first = replace(
             record.messages[0],
             local_steps=local_steps,
@@ -146,6 +150,7 @@ class ContributionBuilder:
             has_averaged_momentum=self.has_averaged_momentum,
             is_leaving=self.is_leaving,
             is_quarantined=self.is_quarantined,
+            num_turns=self.turn.num_turns if record.turn_buckets else 0,
         )
         record.messages = (first, *record.messages[1:])
         self.bytes_up += sum(len(message.values) for message in record.messages)
@@ -157,7 +162,7 @@ class ContributionBuilder:
         has_values = any(message.values for message in record.messages if message.bucket < num_buckets)
         self.run_steps.on_included(model_steps, total_steps if has_values else None)
         if has_values:
-            self.unsent_steps.on_included(open_round.plan.count, total_steps)
+            self.unsent_steps.on_included(record.count, total_steps)
 
     def _count_run_steps(self, count: int, total_steps: int) -> int:
         """Return the run's step count once the next `count` coordinates are included as of `total_steps`."""

@@ -33,6 +33,7 @@ class ContributionRecord:
         messages: The encoded messages. They are the only copy of its values.
         server_id: ID of the server process that it was made for.
         included_mask: Bit mask of the buckets that count as included. A bit is never cleared.
+        turn_buckets: The only buckets of parameters that it covers; empty if it covers all.
     """
 
     plan: RoundPlan
@@ -41,6 +42,12 @@ class ContributionRecord:
     messages: tuple[Contribution, ...]
     server_id: int = 0
     included_mask: int = 0
+    turn_buckets: tuple[Bucket, ...] = ()
+
+    @property
+    def count(self) -> int:
+        """Number of coordinates that it covers."""
+        return sum(bucket.size for bucket in self.turn_buckets) or self.plan.count
 
     @property
     def sent(self) -> Floats:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -10,13 +11,13 @@ from loscar_core.compression.dtypes import Payload, WireDtype, encode, require_f
 from loscar_core.compression.sparse import encode_sparse, select_largest
 from loscar_core.errors import MalformedMessageError, NonFiniteError
 from loscar_core.protocol.bitmaps import has_bit
-from loscar_core.protocol.buckets import Bucket
+from loscar_core.protocol.buckets import Bucket, Turn
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.model_buffers import from_bytes, to_bytes
-from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.selection.selectors import Indexer, indexer_size
+from loscar_core.selection.selectors import Indexer, indexer_size, rounds_to_cover_model
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import RoundOpened
 
@@ -56,6 +57,7 @@ class WorkerRound:
         self.included = [b""] * len(self.buckets)
         self.received: set[int] = set()
         self.slot: int | None = None
+        self._sweep = (plan.round - 1) // rounds_to_cover_model(num_parameters, plan.count)
 
     def request_capture(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a request that the training thread copy its model for this round. Earlier requests become invalid."""
@@ -65,7 +67,12 @@ class WorkerRound:
     # --- Contribution ---------------------------------------------------------------------------------------
 
     def contribute(
-        self, delta: Floats | None, buffers: Floats | None, number: int = 0, own_dtype: WireDtype | None = None
+        self,
+        delta: Floats | None,
+        buffers: Floats | None,
+        number: int = 0,
+        own_dtype: WireDtype | None = None,
+        turn: Turn = Turn(),
     ) -> ContributionRecord:
         """Encode this worker's contribution as one message per bucket, and return its record.
 
@@ -74,6 +81,7 @@ class WorkerRound:
             buffers: Changed buffer values from `diff_buffers`, or None to send none.
             number: Count of the worker's contributions, including this one.
             own_dtype: A dtype for which this worker's link has room, or None.
+            turn: The worker's turn. In a dense training round, the buckets of the other turns stay empty.
 
         Raises:
             NonFiniteError: If `delta` contains NaN or infinity.
@@ -82,8 +90,10 @@ class WorkerRound:
         dtype = plan.wire_dtype if plan.top_k else widest(plan.contribution_dtype, own_dtype)
         named_dtype = None if dtype is plan.wire_dtype else dtype
         template = Contribution(number, plan.round, 0, b"", self.checksum, wire_dtype=named_dtype)
+        has_turns = plan.kind is RoundKind.TRAIN and isinstance(self.indexer, slice) and not plan.top_k
+        own_buckets = turn.select(self.parameter_buckets, self._sweep) if has_turns else self.parameter_buckets
         try:
-            record = self._encode(delta, template)
+            record = self._encode(delta, template, own_buckets)
         except NonFiniteError:  # Describe the entire update in the error, and not only one message.
             assert delta is not None
             require_finite(delta, "the model's progress")
@@ -94,19 +104,22 @@ class WorkerRound:
             record.messages += (replace(template, bucket=bucket.index, values=values),)
         return record
 
-    def _encode(self, delta: Floats | None, template: Contribution) -> ContributionRecord:
-        """Encode the parameter changes `delta` as one message per bucket, with the header of `template`."""
-        messages = []
+    def _encode(
+        self, delta: Floats | None, template: Contribution, own_buckets: Sequence[Bucket]
+    ) -> ContributionRecord:
+        """Encode `delta` in `own_buckets`. Each bucket of parameters gets a message with the header of `template`."""
+        messages = [replace(template, bucket=bucket.index) for bucket in self.parameter_buckets]
         largest = select_largest(delta, self.plan.top_k) if delta is not None and self.plan.top_k else None
-        for bucket in self.parameter_buckets:
+        for bucket in own_buckets:
             payload: Payload = b""
             if largest is not None:
                 payload = encode_sparse(largest.within(bucket.start, bucket.stop), self.plan.wire_dtype)
             # The first value usually shows that a bucket has progress, which saves a pass over all of it.
             elif delta is not None and (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
                 payload = encode(delta[bucket.start : bucket.stop], template.wire_dtype or self.plan.wire_dtype)
-            messages.append(replace(template, bucket=bucket.index, values=payload))
-        return ContributionRecord(self.plan, self.indexer, self.buckets, tuple(messages))
+            messages[bucket.index] = replace(template, bucket=bucket.index, values=payload)
+        turn_buckets = tuple(own_buckets) if len(own_buckets) < len(messages) else ()
+        return ContributionRecord(self.plan, self.indexer, self.buckets, tuple(messages), turn_buckets=turn_buckets)
 
     # --- Aggregate ------------------------------------------------------------------------------------------
 

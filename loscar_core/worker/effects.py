@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_core.compression.encoded_vector import EncodedVector
+from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, GradientBlock, HeartbeatReply, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
@@ -74,6 +75,7 @@ class AggregateUpdate:
         buffers: New values of the model's buffers, float32; None if the round did not change them.
         contributed: Whether this worker contributed to the round, even if the aggregate does not include it.
         fully_included: Whether the aggregate includes all of this worker's contribution.
+        turn_buckets: The only buckets of parameters that the contribution covers; empty if it covers all.
     """
 
     plan: RoundPlan
@@ -85,6 +87,7 @@ class AggregateUpdate:
     buffers: Floats | None
     contributed: bool
     fully_included: bool
+    turn_buckets: tuple[Bucket, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import MalformedMessageError, ProtocolError, RunMismatchError
 from loscar_core.protocol.blocks import count_values
+from loscar_core.protocol.buckets import Turn
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
 from loscar_core.protocol.global_model_replica import Floats, as_bytes, read_only_view
 from loscar_core.protocol.messages import (
@@ -315,7 +316,10 @@ class WorkerStateMachine:
             case GradientBlock():
                 self.bytes_down += len(message.values)
                 return [message]
-            case Goodbye() | MicroBatchAssignment():
+            case MicroBatchAssignment():
+                self.builder.turn = Turn(message.turn, message.num_turns or 1)
+                return [message]
+            case Goodbye():
                 return [message]
         return []
 
@@ -327,6 +331,7 @@ class WorkerStateMachine:
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
         self.membership.slot = welcome.slot
+        self.builder.turn = Turn()  # A restarted server knows nothing of the turns.
         self.progress.on_welcome(welcome, use_run_time=self.run.trusts_config_of(welcome))
         self.run.on_welcome(welcome)
 
@@ -389,7 +394,7 @@ class WorkerStateMachine:
         resolved = ContributionsResolved(record.plan.round)
         included, first = record.included_values(), record.messages[0]
         if included is not None and first.update_steps:  # The next update does not contain these steps either.
-            self.builder.unsent_steps.on_included(record.plan.count, first.total_steps)
+            self.builder.unsent_steps.on_included(record.count, first.total_steps)
         return [resolved] if included is None else [CorrectionUpdate(record.indexer, -included.decode()), resolved]
 
     def _end_run(self) -> list[WorkerEffect]:
@@ -509,6 +514,7 @@ class WorkerStateMachine:
             buffers=None if replica.buffers is old_buffers else replica.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
+            turn_buckets=() if record is None else record.turn_buckets,
         )
         effects: list[WorkerEffect] = [update]
         if not all_included:

@@ -22,7 +22,7 @@ from tests.harness.doc_pages import ROOT
 from tests.harness.protocol.cluster import Cluster, SimWorker
 
 RECORDED = {
-    "messages": "0962c946",
+    "messages": "315bbb91",
     "values": "2993f6b9",
     "indices": "50f284dc",
     "selections": "8dae8e51",

@@ -200,10 +200,11 @@ class RoundAccumulator:
     def has_received_all_buckets(self, slot: int) -> bool:
         return self._num_received[slot] == len(self._sums)
 
-    def has_sent_values(self, slot: int) -> bool:
-        """Return whether the complete contribution of `slot` has top-k values, or changes in most of the buckets."""
+    def has_sent_values(self, slot: int, num_turns: int = 1) -> bool:
+        """Return whether the complete contribution of `slot` has top-k values, or changes in most of its buckets."""
         crcs = [state.received[slot] for state in self._sums if not state.bucket.is_buffer]
-        return 2 * crcs.count(ALL_ZERO_BUCKET_CRC) < len(crcs) or self._num_entries[slot] > 0
+        num_changed = len(crcs) - crcs.count(ALL_ZERO_BUCKET_CRC)
+        return 2 * num_changed * num_turns > len(crcs) or self._num_entries[slot] > 0
 
     def fully_contributed_slots(self) -> set[int]:
         return set.intersection(*(set(state.received) for state in self._sums))
@@ -389,7 +390,7 @@ class RoundAccumulator:
         return state.progress_by_slot(self._stepped_slots)
 
     def _mark_rare_rows(self, state: BucketSum) -> None:
-        if self._rows is None or state.weights.speeds is None:
+        if self._rows is None or state.weights.speeds is None or state.weights.is_sum:
             return
         selected = slice_indexer(self.indexer, slice(state.bucket.start, state.bucket.stop))
         progress = self._progress_to_compare(state, selected)

@@ -26,12 +26,14 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.encodings import (
+    SLOW_LINK_DENSE_ENCODING,
     Encoding,
     ReplyTrials,
     choose_encoding,
     choose_own_dtype,
     list_encodings,
 )
+from loscar_core.server.aggregation.turn_trials import TurnTrials
 from loscar_core.split_work.ranges import Range, total_length
 from loscar_core.units import ceil_div
 
@@ -270,6 +272,7 @@ class AutoTuner:
         count: Number of coordinates in a round.
         encoding: Format of the contributions on the slowest link.
         replies: Chooses the dtype of the aggregates, if that can be wider.
+        turns: Chooses how many turns the workers take. The other settings stay as they are while there are several.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
         min_sweep_s: Duration that a sweep may take at no cost; 0 if the pause has not been tuned.
@@ -296,6 +299,7 @@ class AutoTuner:
         self._has_reported = False
         self._round_s = 0.0
         self.replies = ReplyTrials()
+        self.turns = TurnTrials()
 
         # Choose the initial settings. A resumed run continues with those of its last round.
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
@@ -326,13 +330,25 @@ class AutoTuner:
         tuned = self.encoding.top_k(self.count)
         return tuned and min(self.count, self._fixed_top_k or tuned)
 
+    @property
+    def is_in_trial(self) -> bool:
+        """Whether the rounds have wider or more frequent replies, for which the downloads may be too slow."""
+        return self.replies.is_unconfirmed or self.turns.is_unconfirmed
+
     def choose_own_dtype(self, rate: float) -> WireDtype | None:
         """Return a wider dtype than `encoding` for a worker that uploads `rate` bytes per second, or None."""
-        return choose_own_dtype(self.count, rate, self._round_s) if self._may_widen else None
+        # Turns shorten a round, but not the time in which a fast worker encodes it, which lowers that worker's rate.
+        round_s = self._round_s * math.sqrt(self.turns.count)
+        return choose_own_dtype(self.count, rate, round_s) if self._may_widen else None
 
     def use_smallest_encoding(self) -> None:
         """Begin with the smallest messages, because the link is known to be slow."""
         self.encoding = self._encodings[0]
+
+    def allow_dense_encoding(self) -> None:
+        """Let top-k rounds become dense once the link has time for that."""
+        self._encodings.append(SLOW_LINK_DENSE_ENCODING)
+        self._tunes_encoding = True
 
     def _find_closest_encoding(self, count: int, size: int) -> Encoding:
         """Return the allowed encoding in which a contribution to `count` coordinates is closest to `size` bytes."""
@@ -377,6 +393,8 @@ class AutoTuner:
             self._timer.discard()
             return None
         self._round_s = measured_s
+        if self.turns.count > 1:
+            return self._review_turns(measured_s)
         if self._tunes_buckets:
             # The factor prevents oscillation: without pipelining, a transfer takes up to 1.6 times as long.
             limit_s = max(MIN_PIPELINED_TRANSFER_S * len(speeds), self.pause_s / 4)
@@ -397,16 +415,36 @@ class AutoTuner:
 
         self._tune_size_and_pause(speeds, per_byte_s=per_byte_s, fixed_s=fixed_s, step_s=step_s or 0.0, stride=stride)
 
-        if self.round_bytes != measured_bytes:
+        upload_s = per_byte_s * self.encoding.num_bytes(self._num_parameters)
+        suits_turns = self._may_widen and self.turns.suits(upload_s, step_s or 0.0)
+        if suits_turns and self.turns.try_begin(upload_s + fixed_s * self.sweep_length):
+            self._prepare_turns()
+        elif self.round_bytes != measured_bytes:
             self._timer.on_size_changed(measured_bytes, measured_s)
             self._round_s *= min(1.0, self.round_bytes / measured_bytes)
             self.replies.on_size_changed()
-        elif self._may_widen and self.replies.try_begin(measured_s):
+        elif self._may_widen and not suits_turns and self.replies.try_begin(measured_s):
             self._timer.discard()
         elif self._has_reported:  # The pause changes too often to be logged.
             return None
         self._has_reported = True
         return self._describe(measured_s, fixed_s, step_s)
+
+    def _prepare_turns(self) -> None:
+        """Adapt the rounds to turns, which shorten their transfers, so that their fixed latency counts for more."""
+        length = self.sweep_length / math.sqrt(self.turns.count)
+        self._set_sweep_length(max(self._memory_policy.min_sweep_length, length))
+        self.pause_s = 0.0
+        self.replies.on_size_changed()
+        self._timer.discard()
+
+    def _review_turns(self, round_s: float) -> str | None:
+        """Judge the turns by rounds that take `round_s`, and return a log line if their number changes."""
+        if not self.turns.review(round_s * self.sweep_length):
+            return None
+        self._timer.discard()
+        turns = f"{self.turns.count} turns" if self.turns.count > 1 else "no turns"
+        return f"auto-tuning: {turns} (round time {_format_seconds(round_s)})"
 
     @property
     def _may_widen(self) -> bool:
@@ -506,6 +544,7 @@ class AutoTuner:
         density = f"1/{self.sweep_length}" if self._tunes_density else f"{self.count / self._num_parameters:.3g}"
         top_k = f", top {self.top_k / self.count:.0%} of that" if self.top_k else ""
         replies = f" (replies {self.replies.dtype.value})" if self.replies.dtype else ""
+        replies += f" in {self.turns.count} turns" if self.turns.count > 1 else ""
         pause = f", pause {_format_seconds(self.pause_s)}" if self.pause_s else ""
         round_text, fixed_text = _format_seconds(round_s), _format_seconds(fixed_s)
         fixed = "all of it fixed latency" if fixed_text == round_text else f"fixed latency {fixed_text}"

@@ -14,6 +14,10 @@ members. It bounds the harm of a false step count.
 A row that only some workers have trained (rare_rows.py) gets the mean of their updates instead. The caller then
 applies the outer step (outer_step.py).
 
+Workers that take turns (turn_trials.py) have seen each other's progress, so their updates are added. Two that send a
+block in the same round may have made the same correction, so the sum is shortened to at most the length √(Σ ‖δᵢ‖²).
+That hardly changes independent updates, whereas two equal ones count √2 times, so that their oscillation dies out.
+
 The exponents were chosen by measurement (benchmarks/learning/ablation.py). Decoupled DiLoCo (arXiv 2604.21428) has a
 related rule for whole tensors. The server and the tests share this module, so both compute the same bits.
 """
@@ -25,7 +29,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import scale_blocks
+from loscar_core.compression.dtypes import block_norms, scale_blocks
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
@@ -57,6 +61,7 @@ class BucketWeights:
         constrained: The coordinates that the loops keep editing, as ranges: start, stop, start and so on. They get no
             outer step.
         constraining_slot: The worker whose update replaces the aggregate at these coordinates, or None.
+        is_sum: Whether the updates are added, whatever the workers' speeds are.
     """
 
     scales: tuple[float, ...]
@@ -70,6 +75,7 @@ class BucketWeights:
     counts_unchanged_buffers: bool = True
     constrained: tuple[int, ...] = ()
     constraining_slot: int | None = None
+    is_sum: bool = False
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:
@@ -104,6 +110,8 @@ def aggregate(
     """
     total = np.empty(size, np.float32) if out is None else out
     total.fill(0)
+    if weights.is_sum:
+        return _add_updates(total, weights.scales, updates, update_norms)
     if weights.speeds is None:
         for scale, update in zip(weights.scales, updates, strict=True):
             if scale:
@@ -128,6 +136,21 @@ def aggregate(
     scale_blocks(total, safe_ratio(target_length, summed_length, fill=1.0))
     if weights.rare_rows:
         _average_rare_rows(total, weights, updates)
+    return total
+
+
+def _add_updates(
+    total: Floats, scales: Iterable[float], updates: Iterable[EncodedVector], update_norms: Iterable[Floats]
+) -> Floats:
+    """Add the updates to `total`, which is zero, and shorten the blocks in which they repeat each other."""
+    squares = []
+    for scale, update, norms in zip(scales, updates, update_norms, strict=True):
+        if scale and np.count_nonzero(norms):
+            update.add_to(total, scale)
+            squares.append(np.square(scale * norms, dtype=np.float64))
+    if len(squares) > 1:
+        limits = np.sqrt(np.sum(squares, axis=0))
+        scale_blocks(total, safe_ratio(limits, block_norms(total)).clip(max=1))
     return total
 
 

@@ -148,6 +148,8 @@ class ContributionWeighting:
         stragglers: Collection[str],
         bucket: Bucket,
         rms_by_worker: Mapping[str, float],
+        *,
+        has_turns: bool = False,
     ) -> BucketWeights:
         """Check the workers' updates for one bucket for divergence, and return their weights in the average.
 
@@ -155,6 +157,7 @@ class ContributionWeighting:
             workers: Names of all workers that count in the round, including stragglers and recently absent workers.
                 A worker that only the previous server knew has an empty name.
             rms_by_worker: Root mean square of each contribution by worker name, in slot order; 0 if it has no values.
+            has_turns: Whether the workers take turns. Their updates are then added, and get no outer step.
 
         Returns:
             The weights of the contributions that the guard does not defer.
@@ -189,14 +192,16 @@ class ContributionWeighting:
         total_weight = max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing))
         if stragglers and self._policy.scales_optimizer:
             total_weight = self._adapt_to_stragglers(plan, total_weight, speeds.values(), self.work.step_size(leader))
-        outer_step = self._plan_outer_step(
-            plan,
-            bucket,
-            rms_by_worker.keys() - suspects,
-            # Workers with the same batches agree on their noise too, which the outer step would amplify.
-            total_speed=sum(speed for name, speed in speeds.items() if name not in self.repeating_workers),
-            straggler_speed=sum(speeds.get(name, 0.0) for name in sorted(stragglers)),
-        )
+        outer_step = None
+        if not has_turns:
+            outer_step = self._plan_outer_step(
+                plan,
+                bucket,
+                rms_by_worker.keys() - suspects,
+                # Workers with the same batches agree on their noise too, which the outer step would amplify.
+                total_speed=sum(speed for name, speed in speeds.items() if name not in self.repeating_workers),
+                straggler_speed=sum(speeds.get(name, 0.0) for name in sorted(stragglers)),
+            )
         return BucketWeights(
             scales=tuple(0.0 if name in suspects else self._scale(name, leader) for name in rms_by_worker),
             total_weight=total_weight,
@@ -205,6 +210,7 @@ class ContributionWeighting:
             outer_step=outer_step,
             num_stragglers=len(stragglers),
             counts_unchanged_buffers=self._policy.counts_unchanged_buffers,
+            is_sum=has_turns,
         )
 
     @staticmethod

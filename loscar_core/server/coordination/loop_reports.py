@@ -8,6 +8,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
 from loscar_core.server.coordination import link_verdict
 from loscar_core.server.coordination.surplus_workers import averages_tables_rarely, find_surplus_reason
+from loscar_core.server.coordination.turns import assign_turns
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.membership.participation import Participation
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
@@ -84,11 +85,16 @@ def plan_if_due(server: ServerState) -> None:
         server.log(f"reassigning the {count} micro-batches of worker {name} to the workers that have not passed them")
     scheduler.plan(server.now)
 
-    rate_backoff = 1.0 if aggregator is None else aggregator.weighting.rate_backoff
+    # Turns have no outer step, whose cosines would show whether a higher rate is safe.
+    turns = assign_turns(server)
+    rate_backoff = 1.0 if aggregator is None or turns else aggregator.weighting.rate_backoff
     for worker, share in scheduler.shares.items():
         if worker.is_on_hold:
             continue
-        server.send(server.members.names.by_name[worker.name], scheduler.make_assignment(worker, rate_backoff))
+        assignment = scheduler.make_assignment(worker, rate_backoff)
+        if turn := turns.get(worker.name):
+            assignment = replace(assignment, turn=turn.number, num_turns=turn.num_turns)
+        server.send(server.members.names.by_name[worker.name], assignment)
         if aggregator is not None:
             # A worker takes only the steps in which it computes at least one micro-batch.
             aggregator.weighting.on_step_size(worker.name, max(share, 1 / scheduler.shape.cells_per_step))

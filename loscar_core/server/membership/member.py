@@ -189,6 +189,7 @@ class MemberStats:
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
         contribution_bytes: Size of the values that have arrived of its latest contribution.
+        num_turns: Its latest contribution covers one in this many buckets.
         round_rates: Bytes per second that its link had at least and at most, judged by each of its last rounds.
         has_fallen_behind: Whether it has missed its last round while its link was busy.
         initial_upload_rate: The upper bound while it sent the run's initial model; infinite if it has not.
@@ -210,6 +211,7 @@ class MemberStats:
     local_steps: int = 0
     overlap_steps: int = 0
     contribution_bytes: int = 0
+    num_turns: int = 1
     has_fallen_behind: bool = False
     initial_upload_rate: float = math.inf
     round_rates: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_LATENCY_SAMPLES))

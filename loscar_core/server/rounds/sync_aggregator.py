@@ -38,6 +38,7 @@ from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 from loscar_core.server.rounds.model_store import GlobalModelStore
 from loscar_core.server.rounds.step_consistency import StepConsistency
+from loscar_core.units import ceil_div
 
 DRAINING_SWEEPS = 4.0
 """Sweeps of contributions after which a worker has sent its last step, including most of the quantization error."""
@@ -190,9 +191,13 @@ class SyncAggregator(Aggregator):
         main_slots = (slot for slot, name in names.items() if name == self.config.main_worker)
         constraining_slot = next(main_slots, None) if plan.kind is RoundKind.FINAL else None
 
+        has_turns = plan.kind is RoundKind.TRAIN and self.planner.tuner.turns.count > 1
+
         def weigh(bucket: Bucket, sizes: Mapping[int, float]) -> BucketWeights:
             sizes_by_name = {names[slot]: size for slot, size in sizes.items()}
-            weights = self.weighting.compute_weights(plan, workers, stragglers, bucket, sizes_by_name)
+            weights = self.weighting.compute_weights(
+                plan, workers, stragglers, bucket, sizes_by_name, has_turns=has_turns
+            )
             if constrained:
                 weights = replace(weights, constrained=constrained, constraining_slot=constraining_slot)
             deferred = tuple(slot for slot in sizes if self.weighting.guard.verdict(names[slot]) is Verdict.DEFER)
@@ -249,7 +254,7 @@ class SyncAggregator(Aggregator):
         member.stats.last_transfer_s = now
         member.stats.contribution_bytes += len(message.values)
         if accumulator.has_received_all_buckets(member.slot):
-            if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
+            if accumulator.has_sent_values(member.slot, member.stats.num_turns):  # Empty ones do not show the link.
                 latency_s = max(0.0, now - aggregator.pause_end_s)
                 member.stats.record_latency(latency_s)
                 self._record_rate(member, accumulator.plan, now, has_arrived=True)
@@ -262,17 +267,19 @@ class SyncAggregator(Aggregator):
 
     def _record_steps(self, member: Member, message: Contribution, plan: RoundPlan, now: float) -> None:
         member.stats.contribution_bytes = 0
+        member.stats.num_turns = num_turns = message.num_turns or 1
         member.stats.local_steps = message.local_steps
         member.stats.overlap_steps = message.overlap_steps
         is_straggler = member.straggler_aggregator is not None
         if not is_straggler:
             self._consistency.on_contribution(member.slot, message)
         num_drained = plan.count_drained(splits_work=self.config.split_work)
-        covered = num_drained / self.replica.vector.size if plan.kind.is_regular else 0.0
+        covered = num_drained / num_turns / self.replica.vector.size if plan.kind.is_regular else 0.0
         self.weighting.on_contribution(member.name, member.incarnation, message, covered, is_straggler=is_straggler)
         if plan.kind.is_regular and self.planner.pace is Pace.TUNED:
+            # A worker that takes turns receives an average for each of them.
             fraction = plan.count / self.replica.vector.size
-            self.updates.record(message.update_steps, fraction, now, is_top_k=plan.top_k > 0)
+            self.updates.record(message.update_steps / num_turns, fraction, now, is_top_k=plan.top_k > 0)
 
     def _record_rate(self, member: Member, plan: RoundPlan, now: float, *, has_arrived: bool) -> None:
         # The first rounds of a lone worker are too small to show the rate that the model needs.
@@ -280,8 +287,8 @@ class SyncAggregator(Aggregator):
             return
 
         stats, aggregator = member.stats, self.aggregator_for(member)
-        if has_arrived and aggregator.planner.tuner.replies.is_unconfirmed:
-            return  # The trial may make the link seem half as fast as it is.
+        if has_arrived and aggregator.planner.tuner.is_in_trial:
+            return  # The trial may make the link seem slower than it is.
         began_s = aggregator.pause_end_s
         latency_s = max(0.0, now - began_s)
 
@@ -293,7 +300,8 @@ class SyncAggregator(Aggregator):
         # After one overdue dense round, further ones would only waste time. The rounds of a straggler have no deadline.
         is_overdue = not has_arrived or (member.straggler_aggregator is not None and latency_s >= MIN_DEADLINE_S)
         is_conclusive = is_overdue and was_link_busy and not plan.top_k
-        num_bytes = max(plan.contribution_bytes, stats.contribution_bytes)  # The worker may have a wider dtype.
+        # The worker may have a wider dtype.
+        num_bytes = max(plan.contribution_bytes // stats.num_turns, stats.contribution_bytes)
         stats.record_rate(num_bytes, latency_s, has_arrived=has_arrived, is_conclusive=is_conclusive)
 
     def _is_participant(self, member: Member) -> bool:
@@ -391,7 +399,7 @@ class SyncAggregator(Aggregator):
             self._record_rate(member, plan, now, has_arrived=False)
         if not accumulator.reopened:
             self.planner.tuner.on_commit(plan, now - self.opened_s, now)
-        self._recent_round_bytes.append(plan.contribution_bytes)
+        self._recent_round_bytes.append(ceil_div(plan.contribution_bytes, self.planner.tuner.turns.count))
 
     def aggregator_for(self, member: Member) -> Aggregator:
         """Return the aggregator of the member's rounds, which is this one unless the member is a straggler."""

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "f3bf07787db9c355b591613c200cf0e6f81b7a4807b112a0d67a0606665b3db6"
+SHA256 = "89d99a9ff66e34a3e3827d0e3c15694c8db0b5d11a47eeae5e4c96004e32385d"

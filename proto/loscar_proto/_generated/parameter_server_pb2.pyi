@@ -324,7 +324,7 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("number", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss", "is_leaving", "has_averaged_momentum", "is_quarantined", "wire_dtype")
+    __slots__ = ("number", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss", "is_leaving", "has_averaged_momentum", "is_quarantined", "wire_dtype", "num_turns")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
@@ -345,6 +345,7 @@ class Contribution(_message.Message):
     HAS_AVERAGED_MOMENTUM_FIELD_NUMBER: _ClassVar[int]
     IS_QUARANTINED_FIELD_NUMBER: _ClassVar[int]
     WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
+    NUM_TURNS_FIELD_NUMBER: _ClassVar[int]
     number: int
     round: int
     bucket: int
@@ -365,7 +366,8 @@ class Contribution(_message.Message):
     has_averaged_momentum: bool
     is_quarantined: bool
     wire_dtype: str
-    def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ..., wire_dtype: _Optional[str] = ...) -> None: ...
+    num_turns: int
+    def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ..., wire_dtype: _Optional[str] = ..., num_turns: _Optional[int] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline", "constrained", "tables")
@@ -584,7 +586,7 @@ class MicroBatchReceipt(_message.Message):
     def __init__(self, num_trained: _Optional[int] = ..., checkpoint_step: _Optional[int] = ..., different_tensors: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff", "rate_decisions", "is_last")
+    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff", "rate_decisions", "is_last", "turn", "num_turns")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -598,6 +600,8 @@ class MicroBatchAssignment(_message.Message):
     RATE_BACKOFF_FIELD_NUMBER: _ClassVar[int]
     RATE_DECISIONS_FIELD_NUMBER: _ClassVar[int]
     IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
+    NUM_TURNS_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     watermark: Watermark
@@ -611,7 +615,9 @@ class MicroBatchAssignment(_message.Message):
     rate_backoff: float
     rate_decisions: RateDecisions
     is_last: bool
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ..., rate_decisions: _Optional[_Union[RateDecisions, _Mapping]] = ..., is_last: bool = ...) -> None: ...
+    turn: int
+    num_turns: int
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ..., rate_decisions: _Optional[_Union[RateDecisions, _Mapping]] = ..., is_last: bool = ..., turn: _Optional[int] = ..., num_turns: _Optional[int] = ...) -> None: ...
 
 class RateChange(_message.Message):
     __slots__ = ("step", "optimizer", "rates")

@@ -58,6 +58,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 has_averaged_momentum=message.has_averaged_momentum,
                 is_quarantined=message.is_quarantined,
                 wire_dtype=message.wire_dtype and message.wire_dtype.value,
+                num_turns=message.num_turns,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case _:
@@ -99,6 +100,7 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.has_averaged_momentum,
         message.is_quarantined,
         WireDtype(message.wire_dtype) if message.wire_dtype else None,
+        message.num_turns,
     )
 
 

@@ -64,6 +64,8 @@ SERVER_MESSAGES = typing.get_args(m.ServerMessage)
 U32 = st.integers(0, (1 << 32) - 1)
 U62 = st.one_of(st.integers(0, 200), st.integers(0, 1 << 62))
 UINT32_FIELDS = {
+    "turn",
+    "num_turns",
     "protocol_version",
     "slot",
     "bucket",

@@ -27,7 +27,7 @@ from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods.loscar_sgd import rejoin_projection_factor
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
-from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.global_model_replica import Floats, slice_indexer
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import Indexer
 from loscar_core.system.critical_section import critical_section
@@ -86,11 +86,18 @@ class UnsentProgressTracker:
     def on_contribution_resolved(self, aggregate: AggregateUpdate | None) -> None:
         """Mark the parameters that were uploaded last as sent, if the round's average includes the complete upload."""
         if self.in_flight is not None and aggregate is not None and aggregate.fully_included:
-            num_drained = aggregate.plan.count_drained(splits_work=self._splits_work)
-            self._top_k_values_left -= num_drained
-            if num_drained == aggregate.plan.count or self._top_k_values_left < 0:
-                self._unsent[self.in_flight] = False
+            self._mark_sent(self.in_flight, aggregate)
         self.in_flight = None
+
+    def _mark_sent(self, indexer: Indexer, aggregate: AggregateUpdate) -> None:
+        if aggregate.turn_buckets:
+            for bucket in aggregate.turn_buckets:
+                self._unsent[slice_indexer(indexer, slice(bucket.start, bucket.stop))] = False
+            return
+        num_drained = aggregate.plan.count_drained(splits_work=self._splits_work)
+        self._top_k_values_left -= num_drained
+        if num_drained == aggregate.plan.count or self._top_k_values_left < 0:
+            self._unsent[indexer] = False
 
     def mark_unsent(self, indexer: Indexer) -> None:
         """Mark the coordinates in `indexer` as holding local training that must still be sent."""
