@@ -33,18 +33,15 @@ DURATION_S = 400
 class TwoMachines(Simulation):
     """A run of 40 million parameters with a machine beside the server. It counts the dtypes of its training rounds."""
 
-    def __init__(self, link: str, step_s: float = 0.4, **options: Any) -> None:
+    def __init__(self, link: str, **options: Any) -> None:
         config = RunConfig(split_work=True, duration_s=DURATION_S, **options)
         links = LinkSpec.parse("rtt=1ms"), LinkSpec.parse(link)
-        super().__init__(SimulationPlan(ProxyTask(), config, 2, links, (step_s,) * 2, payload_scale=4e7 / PROXY_SIZE))
+        super().__init__(SimulationPlan(ProxyTask(), config, 2, links, (0.4, 0.4), payload_scale=4e7 / PROXY_SIZE))
         self.counts: defaultdict[object, Counter[WireDtype]] = defaultdict(Counter)
-        self.async_plans: list[RoundPlan] = []
         self.result = self.run()
 
     def _on_server_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
         for effect in effects:
-            if isinstance(effect, fx.AsyncUpdateApplied) and effect.plan.kind is RoundKind.ASYNC:
-                self.async_plans.append(effect.plan)
             if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.TRAIN:
                 self.counts["replies"][effect.plan.wire_dtype] += 1
                 for worker in self._workers:
@@ -98,16 +95,3 @@ def test_server_accepts_a_contribution_of_at_most_eight_bits(dtype: WireDtype, i
     server.send(1, Contribution(1, 1, 0, values, current.checksum, wire_dtype=dtype))
     assert server.round == is_valid
     assert is_valid or isinstance(server.error(1), MalformedMessageError)
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("step_s", "selection", "is_dense"), [(4.0, None, True), (1.0, None, False), (4.0, SelectionKind.TOPK, False)]
-)
-def test_top_k_straggler_sends_dense_messages_if_they_take_few_steps(
-    step_s: float, selection: SelectionKind | None, is_dense: bool
-) -> None:
-    """The run has time for only 14 dense averages, each of which takes 28 s."""
-    run = TwoMachines("rtt=40ms,up=3mbit,down=15mbit", step_s, selection=selection)
-    assert run.async_plans[0].top_k
-    assert all((plan.top_k == 0) == is_dense for plan in run.async_plans[-8:])

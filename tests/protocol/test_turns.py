@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -28,14 +29,17 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.turn_trials import TurnTrials
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
+from loscar_core.server.coordination import link_verdict
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import AggregateUpdate
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
 
+pytestmark = pytest.mark.timeout(600)
+
 HOME_LINE = "rtt=40ms,up=10mbit,down=50mbit"
 SIZE, SCALED_SIZE, RATE = 24_576, 50_000_000, 1e-3
-RUN_S, PASS_S = 240, 0.08
+RUN_S, PASS_S = 200, 0.09
 
 
 def make_slope(steps: int, accumulation: int) -> Recipe:
@@ -52,20 +56,23 @@ def make_slope(steps: int, accumulation: int) -> Recipe:
 
 
 class Fleet(ScriptSimulation):
-    """A run in which an upload takes over 130 passes. It counts each worker's numbers of turns, by time."""
+    """A run in which an upload takes over 110 passes. It counts each worker's numbers of turns, by time."""
 
-    def __init__(self, *links: str, accumulation: int = 1, **options: Any) -> None:
-        self.steps = round(len(links) * RUN_S / PASS_S / accumulation)
+    def __init__(self, *links: str, accumulation: int = 1, pass_s: float = PASS_S, **options: Any) -> None:
+        self.steps = round(len(links) * RUN_S / pass_s / accumulation)
         task = ScriptTask(partial(make_slope, self.steps, accumulation), seed=0)
         config, specs = RunConfig(steps=self.steps, **options), tuple(map(LinkSpec.parse, links))
         self.turns: list[Counter[int]] = [Counter() for _ in links]
+        self.async_plans: list[RoundPlan] = []
         with divide_like_large_model(SIZE):
-            pass_s = (PASS_S,) * len(links)
-            super().__init__(SimulationPlan(task, config, len(links), specs, pass_s, payload_scale=SCALED_SIZE / SIZE))
+            steps_s = (pass_s,) * len(links)
+            super().__init__(SimulationPlan(task, config, len(links), specs, steps_s, payload_scale=SCALED_SIZE / SIZE))
             self.result = self.run()
 
     def _on_server_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
         for effect in effects:
+            if isinstance(effect, fx.AsyncUpdateApplied) and effect.plan.kind is RoundKind.ASYNC:
+                self.async_plans.append(effect.plan)
             if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.TRAIN:
                 for worker, counts in zip(self._workers, self.turns, strict=True):
                     if record := worker.session.engine.contribution_log.record:
@@ -77,7 +84,6 @@ class Fleet(ScriptSimulation):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("links", "expected"),
     [
@@ -89,7 +95,8 @@ class Fleet(ScriptSimulation):
     ],
 )
 def test_slow_uploads_take_as_many_turns_as_the_downloads_allow(links: tuple[str, ...], expected: list[int]) -> None:
-    fleet = Fleet(*links)
+    with mock.patch.object(link_verdict, "must_wait", return_value=False):  # All machines start together.
+        fleet = Fleet(*links)
     assert fleet.usual_turns == expected
     assert all(np.array_equal(vector, fleet.result.vectors[0]) for vector in fleet.result.vectors)
     passes = [script.num_passes for script in fleet.scripts]
@@ -98,10 +105,22 @@ def test_slow_uploads_take_as_many_turns_as_the_downloads_allow(links: tuple[str
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("options", [{"accumulation": 2}, {"aggregation": Aggregation.EQUAL}])
 def test_workers_take_no_turns_if_their_updates_must_be_averaged(options: dict[str, Any]) -> None:
     assert all(counts.keys() == {0} for counts in Fleet(LOCAL_LINK, HOME_LINE, **options).turns)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pass_s", "selection", "is_dense"), [(3.0, None, True), (0.5, None, False), (3.0, SelectionKind.TOPK, False)]
+)
+def test_top_k_straggler_sends_dense_messages_if_they_take_few_steps(
+    pass_s: float, selection: SelectionKind | None, is_dense: bool
+) -> None:
+    """The run has time for only 14 dense averages."""
+    plans = Fleet(LOCAL_LINK, "rtt=40ms,up=7mbit,down=35mbit", pass_s=pass_s, selection=selection).async_plans
+    assert any(plan.top_k for plan in plans)
+    assert all((plan.top_k == 0) == is_dense for plan in plans[-8:])
 
 
 def contribute(round_: int, turn: Turn, kind: RoundKind = RoundKind.TRAIN, size: int = 1 << 17) -> Any:

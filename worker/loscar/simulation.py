@@ -123,7 +123,7 @@ class SimulatedSync(ServerGroup):
         self.cursor.on_disconnect()
         self.communicator.publish_status()
 
-    def make_heartbeat(self, timestamp_ns: int, rtt_s: float | None) -> Heartbeat:
+    def make_heartbeat(self, timestamp_ns: int, rtt_s: float) -> Heartbeat:
         report = self.stats.make_report(self.communicator.publish_status())
         return self.engine.make_heartbeat(timestamp_ns, replace(report, rtt_s=rtt_s))
 

@@ -254,9 +254,7 @@ class SimulatedNetwork:
         if worker.peer != peer:
             return
         worker.session.receive(message)
-        if isinstance(message, HeartbeatReply):
-            worker.awaits_reply = False
-            worker.rtt_s = self._events.now - message.timestamp_ns / 1e9
+        worker.awaits_reply &= not isinstance(message, HeartbeatReply)
         self._on_delivery(worker)
 
     def _on_closed(self, worker: SimulatedWorker, peer: int, error: LoscarError | None) -> None:

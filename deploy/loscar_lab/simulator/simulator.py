@@ -194,7 +194,7 @@ class Simulation:
     def _send_heartbeat(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
-        heartbeat = worker.session.make_heartbeat(int(self._events.now * 1e9), worker.rtt_s)
+        heartbeat = worker.session.make_heartbeat(int(self._events.now * 1e9), self._plan.links[worker.index].rtt_s)
         interval_s = self._server.limits.heartbeat_s
         if worker.loop is not None and worker.session.has_joined:
             heartbeat = replace(heartbeat, micro_batches=worker.loop.make_report(worker.step_s))

@@ -23,7 +23,6 @@ class SimulatedWorker:
         heartbeat_due_s: Virtual time of the next regular heartbeat.
         awaits_reply: Whether no reply has arrived since the latest heartbeat. An early report then waits, as on a real
             worker, so that reports cannot pile up on a slow link.
-        rtt_s: Round-trip time of the last answered heartbeat, or None.
         peer: ID of the worker's stream at the server. None while the worker is disconnected.
         outbox_empty_s: Virtual time at which the server's last queued message for this worker will have been sent. None
             if no message is queued.
@@ -42,7 +41,6 @@ class SimulatedWorker:
     loop: SimulatedLoop | None = None
     heartbeat_due_s: float = 0.0
     awaits_reply: bool = False
-    rtt_s: float | None = None
     drift_correction: DriftCorrection | None = None
     peer: int | None = None
     outbox_empty_s: float | None = None
