@@ -108,18 +108,18 @@ class WorkerRound:
         self, delta: Floats | None, template: Contribution, own_buckets: Sequence[Bucket]
     ) -> ContributionRecord:
         """Encode `delta` in `own_buckets`. Each bucket of parameters gets a message with the header of `template`."""
-        messages = [replace(template, bucket=bucket.index) for bucket in self.parameter_buckets]
+        payloads: list[Payload] = [b""] * len(self.parameter_buckets)
+        dtype = template.wire_dtype or self.plan.wire_dtype
         largest = select_largest(delta, self.plan.top_k) if delta is not None and self.plan.top_k else None
         for bucket in own_buckets:
-            payload: Payload = b""
             if largest is not None:
-                payload = encode_sparse(largest.within(bucket.start, bucket.stop), self.plan.wire_dtype)
+                payloads[bucket.index] = encode_sparse(largest.within(bucket.start, bucket.stop), dtype)
             # The first value usually shows that a bucket has progress, which saves a pass over all of it.
             elif delta is not None and (delta[bucket.start] or delta[bucket.start : bucket.stop].any()):
-                payload = encode(delta[bucket.start : bucket.stop], template.wire_dtype or self.plan.wire_dtype)
-            messages[bucket.index] = replace(template, bucket=bucket.index, values=payload)
+                payloads[bucket.index] = encode(delta[bucket.start : bucket.stop], dtype)
+        messages = tuple(replace(template, bucket=index, values=values) for index, values in enumerate(payloads))
         turn_buckets = tuple(own_buckets) if len(own_buckets) < len(messages) else ()
-        return ContributionRecord(self.plan, self.indexer, self.buckets, tuple(messages), turn_buckets=turn_buckets)
+        return ContributionRecord(self.plan, self.indexer, self.buckets, messages, turn_buckets=turn_buckets)
 
     # --- Aggregate ------------------------------------------------------------------------------------------
 

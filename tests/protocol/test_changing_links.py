@@ -106,7 +106,8 @@ def test_checkpoints_go_on_while_a_slow_link_returns_to_a_restarted_server(
 @pytest.mark.slow
 def test_link_that_is_too_slow_for_top_k_gets_no_work_until_it_recovers() -> None:
     run = ChangingLinks([1000 * HOPELESS_KBIT], splits_work=True)
-    run.change_link(1, 20, link(HOPELESS_KBIT))
+    # With the usual download, the link would still carry ten top-k averages, and a member needs only eight.
+    run.change_link(1, 20, link(HOPELESS_KBIT, download_factor=1.5))
     run.change_link(1, 170, link(1000 * HOPELESS_KBIT))
     run.run()
     assert (run.choice_at(1, 170), run.history(1)[-1]) == (NONE, SYNC)

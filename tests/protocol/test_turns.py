@@ -27,7 +27,7 @@ from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.aggregation.turn_trials import TurnTrials
+from loscar_core.server.aggregation.trials import TurnTrials
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 from loscar_core.server.coordination import link_verdict
 from loscar_core.worker.current_round import WorkerRound
@@ -63,6 +63,7 @@ class Fleet(ScriptSimulation):
         task = ScriptTask(partial(make_slope, self.steps, accumulation), seed=0)
         config, specs = RunConfig(steps=self.steps, **options), tuple(map(LinkSpec.parse, links))
         self.turns: list[Counter[int]] = [Counter() for _ in links]
+        self.server_turns: Counter[int] = Counter()
         self.async_plans: list[RoundPlan] = []
         with divide_like_large_model(SIZE):
             steps_s = (pass_s,) * len(links)
@@ -74,6 +75,8 @@ class Fleet(ScriptSimulation):
             if isinstance(effect, fx.AsyncUpdateApplied) and effect.plan.kind is RoundKind.ASYNC:
                 self.async_plans.append(effect.plan)
             if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.TRAIN:
+                tuner = self._server.handler.aggregator.planner.tuner
+                self.server_turns[tuner.turns.count] += round(1000 * effect.duration_s)
                 for worker, counts in zip(self._workers, self.turns, strict=True):
                     if record := worker.session.engine.contribution_log.record:
                         counts[record.messages[0].num_turns] += round(1000 * effect.duration_s)
@@ -101,6 +104,16 @@ def test_slow_uploads_take_as_many_turns_as_the_downloads_allow(links: tuple[str
     assert all(np.array_equal(vector, fleet.result.vectors[0]) for vector in fleet.result.vectors)
     passes = [script.num_passes for script in fleet.scripts]
     assert min(passes) > 0.95 * max(passes), "assignments pass the data on a busy link"
+    assert fleet.result.vectors[0] / (-RATE * fleet.steps) == pytest.approx(1, abs=0.25), "no progress is lost"
+
+
+@pytest.mark.slow
+def test_turns_end_if_a_client_ignores_them() -> None:
+    ignores_turns = mock.patch.object(Turn, "select", lambda _, buckets, sweep: buckets)
+    with ignores_turns, mock.patch.object(link_verdict, "must_wait", return_value=False):
+        fleet = Fleet(LOCAL_LINK, HOME_LINE)
+    assert fleet.server_turns[1] > fleet.server_turns.total() / 2
+    assert np.array_equal(*fleet.result.vectors)
     assert fleet.result.vectors[0] / (-RATE * fleet.steps) == pytest.approx(1, abs=0.25), "no progress is lost"
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from loscar_cli.link_spec import OneWayLinkSpec
 from loscar_core.split_work.ranges import merge_ranges
+from loscar_proto.rpc.flow_control import MIN_WINDOW_BYTES, TARGET_QUEUE_DELAY_S
 
 Window = tuple[float, float]
 
@@ -58,8 +59,9 @@ class OneWayLinkModel:
                 return end_s
         return arrival_s
 
-    def count_queue_beyond(self, now_s: float, wait_s: float) -> float:
-        """Return the seconds that the queued bytes still need after `wait_s` seconds of transmission from `now_s`."""
+    def count_queue_beyond_window(self, now_s: float) -> float:
+        """Return the seconds that the queued bytes need at `now_s`, without those that a real send window holds."""
+        wait_s = max(TARGET_QUEUE_DELAY_S, MIN_WINDOW_BYTES / (self.spec.rate_bytes_per_s or math.inf))
         return max(0.0, self._free_at_s - self._transmission_end(now_s, wait_s))
 
     def _sample_retransmission_s(self, num_bytes: int) -> float:
@@ -103,8 +105,8 @@ class OrderedChannel:
         self.last_arrival_s = max(self.last_arrival_s, self.model.compute_arrival_time(now, num_bytes))
         return self.last_arrival_s
 
-    def send_urgent(self, now: float, num_bytes: int, max_wait_s: float) -> float:
-        """Like `send`, but the message passes the queued bytes that the link cannot send within `max_wait_s`."""
-        saved_s = self.model.count_queue_beyond(now, max_wait_s)
+    def send_urgent(self, now: float, num_bytes: int) -> float:
+        """Like `send`, but the message passes the queued bytes that a real sender would still hold back."""
+        saved_s = self.model.count_queue_beyond_window(now)
         self._last_urgent_s = max(self._last_urgent_s, self.send(now, num_bytes) - saved_s)
         return self._last_urgent_s

@@ -40,7 +40,6 @@ from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
-from loscar_proto.rpc.flow_control import TARGET_QUEUE_DELAY_S
 from loscar_proto.rpc.outbox import MIN_MESSAGE_BYTES
 
 FRAME_BYTES = 14
@@ -204,7 +203,7 @@ class SimulatedNetwork:
             arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
             self._events.call_at(arrival_s, partial(self._server.on_transfer, peer, arrival_s))
         if isinstance(message, Heartbeat):
-            arrival_s = worker.uplink.send_urgent(self._events.now, size // num_fragments, TARGET_QUEUE_DELAY_S)
+            arrival_s = worker.uplink.send_urgent(self._events.now, size // num_fragments)
         else:
             arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
         pipeline = _Pipeline(num_buckets, size / (worker.uplink.model.spec.rate_bytes_per_s or math.inf))
@@ -221,7 +220,7 @@ class SimulatedNetwork:
     def _send_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage, size: int) -> None:
         arrive = partial(self._on_arrival_at_worker, worker, peer, message)
         if isinstance(message, HeartbeatReply | MicroBatchAssignment):
-            self._events.call_at(worker.downlink.send_urgent(self._events.now, size, TARGET_QUEUE_DELAY_S), arrive)
+            self._events.call_at(worker.downlink.send_urgent(self._events.now, size), arrive)
             return
         head_start_s = 0.0
         if isinstance(message, AggregateChunk) and (rate := worker.downlink.model.spec.rate_bytes_per_s):

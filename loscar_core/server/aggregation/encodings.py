@@ -1,7 +1,6 @@
 """The encodings among which the auto-tuner chooses, and the choices that suit each link and direction.
 
-The slowest upload determines the encoding of a round. A worker with a faster link sends a wider dtype, and so does the
-server if the downloads have room. All workers get the same aggregate, so their replicas stay equal.
+The slowest upload determines the encoding of a round. A worker with a faster link sends a wider dtype.
 """
 
 from __future__ import annotations
@@ -69,12 +68,6 @@ WIDEST_OWN_DTYPE = WireDtype.INT8
 MAX_OWN_UPLOAD_FRACTION = 0.25
 """Part of a round that such a worker's upload may take. With more, it would hide that another worker is a straggler."""
 
-WIDE_REPLY_DTYPE = WireDtype.INT4
-"""Dtype of the aggregate if the uploads have int2 and the downloads have room. It removes most of the noise."""
-
-MAX_WIDE_REPLY_SLOWDOWN = math.sqrt(2)
-"""Such replies slow the rounds by a factor between 1, if the downloads have room, and 2. This limit is midway."""
-
 
 def list_encodings(config: RunConfig, memory_policy: MemoryPolicy) -> list[Encoding]:
     """Return the encodings that a run's options allow, smallest first."""
@@ -95,47 +88,6 @@ def choose_own_dtype(count: int, rate: float, round_s: float) -> WireDtype | Non
     """Return the widest dtype in which a link with `rate` bytes per second sends `count` values early in a round."""
     max_bytes = MAX_OWN_UPLOAD_FRACTION * round_s * rate
     return next((dtype for dtype in (WIDEST_OWN_DTYPE, WireDtype.INT4) if payload_size(dtype, count) < max_bytes), None)
-
-
-class ReplyTrials:
-    """Finds out by trial whether the downloads have room for wider aggregates than the contributions.
-
-    A probe of each link cannot show that, because the replies to all workers may share the server's own upload. After
-    each failure, the wait for the next trial doubles.
-
-    Attributes:
-        dtype: The least dtype of the aggregates, or None.
-        is_unconfirmed: Whether the rounds with that dtype have yet to be judged.
-    """
-
-    def __init__(self) -> None:
-        self.dtype: WireDtype | None = None
-        self.is_unconfirmed = False
-        self._narrow_round_s = math.inf
-        self._num_failures = 0
-        self._num_waits = 0
-
-    def judge(self, round_s: float) -> bool:
-        """End the wide replies and return True if they slow the rounds, which now take `round_s`."""
-        self.is_unconfirmed = False
-        if self.dtype is None or round_s <= MAX_WIDE_REPLY_SLOWDOWN * self._narrow_round_s:
-            return False
-        self.dtype = None
-        self._num_failures += 1
-        self._num_waits = 2**self._num_failures
-        return True
-
-    def on_size_changed(self) -> None:
-        """Return to narrow replies until the next trial, because rounds of another size take another time."""
-        self.dtype = None
-
-    def try_begin(self, round_s: float) -> bool:
-        """Begin a trial and return True if one is due. Rounds with narrow replies take `round_s`."""
-        self._num_waits -= 1
-        if self.dtype is not None or self._num_waits > 0:
-            return False
-        self.dtype, self.is_unconfirmed, self._narrow_round_s = WIDE_REPLY_DTYPE, True, round_s
-        return True
 
 
 def choose_encoding(

@@ -14,7 +14,7 @@ members. It bounds the harm of a false step count.
 A row that only some workers have trained (rare_rows.py) gets the mean of their updates instead. The caller then
 applies the outer step (outer_step.py).
 
-Workers that take turns (turn_trials.py) have seen each other's progress, so their updates are added. Two that send a
+Workers that take turns (trials.py) have seen each other's progress, so their updates are added. Two that send a
 block in the same round may have made the same correction, so the sum is shortened to at most the length √(Σ ‖δᵢ‖²).
 That hardly changes independent updates, whereas two equal ones count √2 times, so that their oscillation dies out.
 

@@ -1,4 +1,4 @@
-"""Gives the workers of a split run the turns that the auto-tuner has chosen (aggregation/turn_trials.py)."""
+"""Gives the workers of a split run the turns that the auto-tuner has chosen (aggregation/trials.py)."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ def assign_turns(server: ServerState) -> dict[str, Turn]:
     scheduler, aggregator = server.split_run.scheduler, server.handler.aggregator
     if aggregator is None:
         return {}
-    trials = aggregator.planner.tuner.turns
+    tuner, trials = aggregator.planner.tuner, aggregator.planner.tuner.turns
     members = [member for member in server.members.workers() if member.straggler_aggregator is None]
 
     # Workers that share a step's micro-batches make the same progress, which must not be added up.
     is_possible = aggregator.policy.may_take_turns and scheduler.shape.cells_per_step == 1
     # Without training between them, the last updates before a pause would repeat each other's corrections.
-    trials.set_workers(len(members) if is_possible and not scheduler.pause.is_requested else 0)
+    tuner.set_turn_takers(len(members) if is_possible and not scheduler.pause.is_requested else 0)
     if trials.count == 1:
         return {}
 

@@ -26,7 +26,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES
 from loscar_core.server.aggregation.aggregator import Aggregator
-from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator
+from loscar_core.server.aggregation.worker_speed import WorkerSpeedEstimator
 from loscar_core.server.config import ServerLimits
 
 MIN_DEADLINE_S = 10.0

@@ -11,7 +11,8 @@ from loscar._sync.communicator import PendingUpdateCompactor
 from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Hello, OpenRound, ServerMessage
 from loscar_core.selection.selectors import as_indices
-from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
+from loscar_core.server.aggregation.autotune import AutoTuner
+from loscar_core.server.aggregation.worker_speed import WorkerSpeedEstimator
 from loscar_core.server.coordination.run_start import RunStart
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member

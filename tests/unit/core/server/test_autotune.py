@@ -21,9 +21,9 @@ from loscar_core.server.aggregation.autotune import (
     MAX_SWEEP_LENGTH,
     MIN_ROUND_INTERVAL_S,
     AutoTuner,
-    WorkerSpeedEstimator,
 )
 from loscar_core.server.aggregation.encodings import Encoding
+from loscar_core.server.aggregation.worker_speed import WorkerSpeedEstimator
 from tests.harness.protocol.cluster import make_cluster
 
 HEARTBEAT_S = 2.0
