@@ -27,6 +27,7 @@ from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
+from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.aggregation.trials import TurnTrials
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 from loscar_core.server.coordination import link_verdict
@@ -65,7 +66,9 @@ class Fleet(ScriptSimulation):
         self.turns: list[Counter[int]] = [Counter() for _ in links]
         self.server_turns: Counter[int] = Counter()
         self.async_plans: list[RoundPlan] = []
-        with divide_like_large_model(SIZE):
+        # A large model's uploads and downloads overlap without turns too, which leaves less room for them.
+        has_large_buckets = property(lambda _tuner: False, lambda _tuner, _value: None)
+        with divide_like_large_model(SIZE), mock.patch.object(AutoTuner, "has_large_buckets", has_large_buckets):
             steps_s = (pass_s,) * len(links)
             super().__init__(SimulationPlan(task, config, len(links), specs, steps_s, payload_scale=SCALED_SIZE / SIZE))
             self.result = self.run()
