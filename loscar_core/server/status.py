@@ -88,7 +88,7 @@ class MemberStatus:
     bytes_transferred: int = status_field(0, "Message bytes in both directions on the worker's current stream.")
     latency_s: float = status_field(
         0.0,
-        "Median seconds from the end of the sync interval to a complete contribution (last 16); 0 if unknown.",
+        "Median seconds from the sync interval's end to a full contribution (last 16), times its turns; 0 if unknown.",
         "latency",
     )
     deadline_s: float = status_field(

@@ -106,7 +106,8 @@ def test_slow_uploads_take_as_many_turns_as_the_downloads_allow(links: tuple[str
     assert fleet.usual_turns == expected
     assert all(np.array_equal(vector, fleet.result.vectors[0]) for vector in fleet.result.vectors)
     passes = [script.num_passes for script in fleet.scripts]
-    assert min(passes) > 0.95 * max(passes), "assignments pass the data on a busy link"
+    # Remote workers lose a few percent at the start and in failed trials, and an eighth if assignments wait for data.
+    assert min(passes) > 0.9 * max(passes), "assignments pass the data on a busy link"
     assert fleet.result.vectors[0] / (-RATE * fleet.steps) == pytest.approx(1, abs=0.25), "no progress is lost"
 
 

@@ -180,6 +180,7 @@ class MemberStats:
         rounds_missed: Number of rounds that were committed without it although it was active.
         num_demotions: Number of times that it was switched to asynchronous updates for being slow.
         latency_s: Median time from the end of a round's sync interval to its complete contribution; 0 if unknown.
+            With turns, it is the time that all buckets would take.
         recent_latency_s: Median of the last three latency samples, which ignores a single outlier.
         merged_round: Last round that the worker reported as merged into its local model.
         staleness: Number of committed rounds that it had not merged at its last heartbeat.

@@ -255,8 +255,8 @@ class SyncAggregator(Aggregator):
         member.stats.contribution_bytes += len(message.values)
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot, member.stats.num_turns):  # Empty ones do not show the link.
-                latency_s = max(0.0, now - aggregator.pause_end_s)
-                member.stats.record_latency(latency_s)
+                # Workers begin and end their turns in different rounds, which must not make one seem a straggler.
+                member.stats.record_latency(member.stats.num_turns * max(0.0, now - aggregator.pause_end_s))
                 self._record_rate(member, accumulator.plan, now, has_arrived=True)
             member.stats.rounds_contributed += 1
             if accumulator.plan.top_k:
