@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import subprocess
 from collections.abc import Sequence
+from itertools import takewhile
 from pathlib import Path
 
 from loscar_core.errors import ConfigError
@@ -15,7 +17,9 @@ log = logging.getLogger("loscar")
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 QUERY_TIMEOUT_S = 30.0
 
-MULTI_GPU_LAUNCHERS = frozenset({"torchrun", "torch.distributed.run", "accelerate", "deepspeed"})
+MULTI_GPU_LAUNCHERS = re.compile(
+    r"torchrun|torch\.distributed\.(run|launch)|accelerate(-launch|\.commands\..+)?|deepspeed"
+)
 """Programs that start a process for each GPU by themselves. Those processes form one worker."""
 
 
@@ -33,7 +37,10 @@ def list_gpus() -> list[str]:
 
 
 def _starts_own_processes(command: Sequence[str]) -> bool:
-    return any(Path(word).name in MULTI_GPU_LAUNCHERS for word in command)
+    """Return whether a launcher comes before the script or the module, whose own arguments may have any name."""
+    end = command.index("-m") + 2 if "-m" in command else None
+    words = takewhile(lambda word: not word.endswith((".py", ".sh")), command[:end])
+    return any(MULTI_GPU_LAUNCHERS.fullmatch(Path(word).name) for word in words)
 
 
 def count_gpu_shares(command: Sequence[str], num_workers: int | None) -> int:

@@ -120,6 +120,24 @@ def test_visible_gpus_are_divided_among_the_workers(
     assert count_gpu_shares([program, "train.py"], num_workers) == len(set(expected))
 
 
+@pytest.mark.parametrize(
+    ("command", "num_workers"),
+    [
+        ("python train.py --output runs/accelerate", 2),
+        ("python -m trainer --strategy deepspeed", 2),
+        ("bash train.sh deepspeed", 2),
+        ("python -m torch.distributed.launch train.py", 1),
+        ("uv run accelerate launch -m trainer", 1),
+        ("torchrun --nproc-per-node 2 train.py -m fast", 1),
+    ],
+)
+def test_only_a_launcher_before_the_script_keeps_all_gpus(
+    command: str, num_workers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VISIBLE_DEVICES, "0,1")
+    assert len(plan_worker_environments(command.split(), None)) == num_workers
+
+
 def test_unequal_division_of_gpus_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VISIBLE_DEVICES, "0,1,2")
     with pytest.raises(ConfigError, match="cannot share 3 GPUs"):
