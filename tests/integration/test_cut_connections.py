@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
@@ -36,7 +37,7 @@ from loscar_proto.rpc import admin_client
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.call_status import CallStatus
-from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, SERVER_OPTIONS
+from loscar_proto.rpc.channel import CLIENT_OPTIONS, FETCH_MODEL_METHOD, SERVER_OPTIONS
 from loscar_server.service import ParameterService
 from tests.harness.networks.cutting_relay import cutting_relay
 from tests.harness.networks.raw_client import NO_BUFFERS, make_engine, make_layout
@@ -232,16 +233,29 @@ def test_system_does_not_break_the_connection_of_a_worker_while_a_tunnel_is_full
     asyncio.run(main())
 
 
-def test_fetch_from_a_stuck_server_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_client, "CHUNK_TIMEOUT_S", 0.1)
+@pytest.mark.parametrize(("timeout", "num_bytes"), [("CHUNK_TIMEOUT_S", 2 * LIMIT), ("FIRST_CHUNK_TIMEOUT_S", 1000)])
+def test_fetch_from_a_stuck_server_fails(timeout: str, num_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_client, timeout, 0.1)
 
     async def main() -> None:
         async with serve(rounds=1, min_workers=1) as (_, port):
             await run_worker(f"127.0.0.1:{port}", 0)
-            relay = cutting_relay(port, down=2 * LIMIT, stalls=True)
+            relay = cutting_relay(port, down=num_bytes, stalls=True)
             async with relay as address, AdminClient(address, ClientSecurity()) as client:
                 with pytest.raises(ConnectError, match="no message from the server"):
                     await client.fetch_model()
+
+    asyncio.run(main())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems' resolvers may not know this form")
+def test_name_that_only_the_systems_resolver_knows_reaches_the_server() -> None:
+    async def main() -> None:
+        async with (
+            serve(rounds=1, min_workers=1) as (_, port),
+            grpc.aio.insecure_channel(f"0x7f000001:{port}", CLIENT_OPTIONS) as channel,
+        ):
+            await asyncio.wait_for(channel.channel_ready(), 30)
 
     asyncio.run(main())
 

@@ -33,6 +33,9 @@ CALL_TIMEOUT_S = 10.0
 CHUNK_TIMEOUT_S = 60.0
 """Time without a chunk after which a download that has begun counts as broken."""
 
+FIRST_CHUNK_TIMEOUT_S = 300.0
+"""That time before the first chunk."""
+
 MAX_DOWNLOAD_ATTEMPTS = 3
 DOWNLOAD_RETRY_S = 2.0
 
@@ -117,7 +120,7 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
         call = method(pb.FetchModelRequest(), metadata=self._metadata)
         try:
             # The first chunk describes the model. It may take long, because the server copies the model first.
-            chunk = await self._read_chunk(call, timeout_s=None)
+            chunk = await self._read_chunk(call, FIRST_CHUNK_TIMEOUT_S)
             layout = layout_from_pb(chunk.layout)
             position = Position(chunk.position.term, chunk.position.round)
             if chunk.total != layout.num_parameters + layout.buffer_size:
@@ -132,7 +135,7 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
         finally:
             call.cancel()
 
-    async def _read_chunk(self, call: Any, timeout_s: float | None) -> pb.ModelChunk:
+    async def _read_chunk(self, call: Any, timeout_s: float) -> pb.ModelChunk:
         try:
             chunk: pb.ModelChunk = await asyncio.wait_for(call.read(), timeout_s)
         except grpc.RpcError as error:

@@ -1,14 +1,15 @@
 """Opens gRPC channels and server ports, and defines their options and the service's method names.
 
-The options are based on measurements. With them, a channel survives minutes of silence behind NAT, detects a dead peer
-within half a minute, and reconnects without a long backoff. Keepalive pings serve only to keep NAT mappings open;
-worker liveness relies on the protocol's own heartbeats.
+The options are based on measurements. With them, a channel survives minutes of silence behind NAT, and reconnects
+without a long backoff. Keepalive pings serve only to keep NAT mappings open. They do not reveal a dead peer behind a
+tunnel, so every call needs a deadline or the protocol's own heartbeats.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import ssl
 from typing import Any
 
@@ -29,6 +30,9 @@ from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.iroh_address import open_forwarder
 from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME, JoinUrl, compute_fingerprint
 from loscar_proto.rpc.owner_token import find_owner_token
+
+# gRPC's own resolver bypasses the system's, and so knows no names from mDNS or from a VPN's rules.
+os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 SERVICE_NAME = "loscar.v1.ParameterServer"
 TRAIN_METHOD = f"/{SERVICE_NAME}/Train"
