@@ -11,13 +11,14 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
 from loscar_cli.hosts.remote.workspace import find_unused_directory
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX
-from loscar_container.project import is_empty
+from loscar_container.project import install_beside_torch, is_empty
 from loscar_container.supervisor import Supervisor
 from loscar_core.errors import ConfigError, ResourceError
 from loscar_proto.rpc.address import LAUNCH_DIR
@@ -35,8 +36,7 @@ def install_requirements(source: Path, supervisor: Supervisor) -> None:
         return
     if torch_index := os.environ.get("TORCH_INDEX_URL"):
         arguments += ["--extra-index-url", torch_index]
-    if supervisor.run([sys.executable, "-m", "pip", "install", *arguments], cwd=source):
-        raise ConfigError("the project's requirements cannot be installed").with_hint("see pip's error above")
+    install_beside_torch([sys.executable, "-m", "pip", "install", *arguments], partial(supervisor.run, cwd=source))
 
 
 def hash_files(root: Path, files: Iterable[Path]) -> str:

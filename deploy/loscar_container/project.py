@@ -7,10 +7,13 @@ import subprocess
 import sysconfig
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
+from importlib import metadata
 from pathlib import Path
 
 from loscar_cli.hosts.file_selection import FileSelection
+from loscar_cli.launch.pins import Pins
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
 from loscar_cli.log_format import announce
@@ -45,6 +48,16 @@ def select_files() -> FileSelection:
     """Return the files of the working directory that a copy or an image gets. Raises ConfigError."""
     included = filter(None, map(str.strip, os.environ.get(INCLUDE_VARIABLE, "").split(",")))
     return FileSelection(list(included), [], INCLUDE_VARIABLE)
+
+
+def install_beside_torch(command: list[str], run: Callable[[list[str]], int]) -> None:
+    """Run `pip install`, which replaces the image's PyTorch only if it must. Raises ConfigError."""
+    with tempfile.TemporaryDirectory() as scratch:
+        pins = Pins((f"torch=={each.version}" for each in metadata.distributions(name="torch")), Path(scratch))
+        if pins.install(command, run):
+            raise ConfigError("the project's requirements cannot be installed").with_hint("see pip's error above")
+    if pins.dropped:
+        announce("The project's requirements have replaced the image's PyTorch.")
 
 
 class Project:
@@ -128,8 +141,6 @@ class Project:
             with environment.updating(requirements.digest):
                 command = environment.make_install_command(pip, requirements.arguments)
                 # /tmp is in memory, and may be too small for the downloads.
-                if supervisor.run(command, cwd=self.root, env={**os.environ, "TMPDIR": str(self.home)}):
-                    raise ConfigError("the project's requirements cannot be installed").with_hint(
-                        "see pip's error above"
-                    )
+                run = partial(supervisor.run, cwd=self.root, env={**os.environ, "TMPDIR": str(self.home)})
+                install_beside_torch(command, run)
         return environment.directory

@@ -191,7 +191,7 @@ def test_each_failed_host_is_explained_and_the_others_train(hosts: SshHosts) -> 
     assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "laptop"]
     assert "['--small'] ['k', 'red', '']" in (hosts.project / ".loscar/run-1/logs/worker-box.log").read_text()
     (copy,) = hosts.box.home.glob("a b/loscar-hosts/*/project")
-    assert "Processing" in next(hosts.gpu1.home.glob(".cache/*/*-index/installation.log")).read_text()
+    assert "torch" in next(hosts.gpu1.home.glob(".cache/*/*-index/installation.log")).read_text()
     assert not (copy / "hosts.toml").exists()
     assert (ssh / "known_hosts").read_text() == known_hosts
     assert not hosts.gpu1.run_as_root("find /home /tmp/6m -name environment")
@@ -473,8 +473,19 @@ def test_option_is_refused_for_a_run_that_was_started_without_it(hosts: SshHosts
 def test_host_that_cannot_follow_the_lock_file_trains_after_one_warning(hosts: SshHosts) -> None:
     (hosts.project / "uv.lock").write_text('[[package]]\nname = "numpy"\nversion = "0.0.1"\n')
     output = output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}"))
-    assert output.count("gpu1: pip cannot install the versions in the lock file there") == 1
+    assert output.count("gpu1: it has numpy ") == 1
     assert "numpy==0.0.1" in (hosts.gpu1.workspace / "installation.log").read_text()
+    assert_final_model(hosts)
+
+
+def test_rsync_that_removes_quotes_as_on_a_mac_fetches_from_a_path_with_spaces(hosts: SshHosts) -> None:
+    (wrapper := hosts.project / "mac/rsync").parent.mkdir()
+    words = '[" ".join(shlex.split(word)) if word.startswith("--rs") else word for word in sys.argv]'
+    wrapper.write_text(f"#!/usr/bin/env python\nimport os, shlex, sys\nos.execv('/usr/bin/rsync', {words})\n")
+    wrapper.chmod(0o755)
+    (hosts.project / "hosts.toml").write_text('[hosts.gpu1]\ndirectory = "~/a \'b"')
+    before = 'export PATH="$PWD/mac:$PATH" PYTHONPATH=$(echo *.whl)'
+    output_of(hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}", before=before))
     assert_final_model(hosts)
 
 

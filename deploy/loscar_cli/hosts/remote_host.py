@@ -310,7 +310,7 @@ class RemoteHost:
                 record = f"{launch.run_dir.name}/{RECORD_FILE}", self._record_offset
                 stop = launch.is_stopping_server if self.is_main else launch.is_stopping
                 reply = await session.call("poll", offsets=self._offsets, record=record, stop=stop, route=route)
-                self._on_state(JobState(**reply["state"]))
+                await self._on_state(JobState(**reply["state"]), session)
                 was_alive |= self.job.phase in ("installing", "running")
 
                 if reply["addresses"] is not None:
@@ -365,11 +365,12 @@ class RemoteHost:
             await session.call("write_host_states", directory=f"{run_dir.name}/{HOSTS_DIR}", states=states)
             self.sent_states = statuses
 
-    def _on_state(self, job: JobState) -> None:
+    async def _on_state(self, job: JobState, session: SshSession) -> None:
         self.progress = f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}".removesuffix(": ")
         if job.has_ignored_lock and not self.job.has_ignored_lock:
-            text = "%s: pip cannot install the versions in the lock file there, and has chosen others; see %s there"
-            log.warning(text, self.name, self.project.with_name("installation.log"))
+            text = "%s: it has %s, because the project's version does not suit it or LOSCAR; see %s there"
+            packages = ", ".join(await session.call("list_changed_packages"))
+            log.warning(text, self.name, packages, self.project.with_name("installation.log"))
         main_host = self._launch.record.main_host
         if job.uses_tunnel and not self.job.uses_tunnel:
             self._launch.log_notice(self.name, "it reaches the server through a tunnel in its SSH connection")

@@ -40,6 +40,7 @@ MAX_REPLY_BYTES = 1 << 30
 AGENT_MODULES = (
     "loscar_proto.formats.version",
     "loscar_proto.migration.workspaces",
+    "loscar_cli.launch.pins",
     "loscar_cli.launch.virtual_environment",
     *(f"loscar_cli.hosts.remote.{name}" for name in ("workspace", "installation", "tunnel", "job", "agent")),
 )
@@ -83,12 +84,15 @@ class SshSession:
         address: The host's name or IP address, as the user's SSH configuration resolves it.
     """
 
-    def __init__(self, host: HostConfig, address: str, control_path: str, process: Process, errors: IO[bytes]) -> None:
+    def __init__(
+        self, host: HostConfig, address: str, control_path: str, process: Process, errors: IO[bytes], scratch: Path
+    ) -> None:
         self.address = address
         self._host = host
         self._control_path = control_path
         self._process = process
         self._errors = errors
+        self._scratch = scratch
 
     def send(self, message: object) -> None:
         """Write a line of JSON to the agent. If the session has ended, the next call reports that."""
@@ -150,13 +154,13 @@ class SshSession:
     async def upload(self, source: Path, paths: Iterable[Path], target: str, on_file: Callable[[int], None]) -> None:
         """Copy the changed `paths` in `source` to the host's directory `target`, and pass each size to `on_file`."""
         existing = (path for path in paths if os.path.lexists(source / path))  # The script may be running here.
-        if error := await self._rsync(target, [f"{source.absolute()}/", "env:."], existing, on_file):
+        if error := await self._rsync(target, [f"{source.absolute()}/", "host:."], existing, on_file):
             hint = "check the files' permissions, and that the host's login shell prints nothing when it runs a command"
             raise HostError(f"the project cannot be copied: {error}", FULL_DISK_HINT if is_full_disk(error) else hint)
 
     async def download(self, source: str, paths: Iterable[Path], target: Path, on_file: Callable[[int], None]) -> None:
         """Copy `paths` from the host's directory `source` into `target`, and pass each size to `on_file`."""
-        if error := await self._rsync(source, ["--safe-links", "env:.", f"{target.absolute()}/"], paths, on_file):
+        if error := await self._rsync(source, ["--safe-links", "host:.", f"{target.absolute()}/"], paths, on_file):
             hint = f"free disk space here, or move files out of {source} on the host, and repeat the command"
             raise HostError(f"its results cannot be fetched: {error}", hint)
 
@@ -164,11 +168,13 @@ class SshSession:
         self, directory: str, arguments: Sequence[str], paths: Iterable[Path], on_file: Callable[[int], None]
     ) -> str:
         """Run rsync, and return its error or an empty string. Raises SessionEndedError."""
-        # The versions of rsync disagree on how to quote a remote path, and none accepts an SSH URL. So the destination
-        # is a part of the remote shell, the word in the place of the host runs `env`, and `sh` enters the directory.
+        # The versions of rsync disagree on quotes, and none accepts an SSH URL. So a script is the remote shell. It
+        # drops the name of the host and of the program, and starts rsync in the directory.
         shell = ["ssh", *OPTIONS, "-oControlMaster=no", "-S", self._control_path, "--", self._host.ssh]
-        program = ["sh", "-c", 'cd "$0" && exec rsync "$@"', directory]
-        command = ["rsync", f"--rsh={shlex.join(shell)}", f"--rsync-path={shlex.join(program)}", f"--timeout={LEASE_S}"]
+        program = shlex.join(["sh", "-c", 'cd "$0" && exec rsync "$@"', directory])
+        script = self._scratch / "remote-shell"
+        script.write_bytes(os.fsencode(f'shift 2\nexec {shlex.join([*shell, program])} "$@"\n'))
+        command = ["rsync", f"--rsh=sh {script}", f"--timeout={LEASE_S}"]
         command += ["--links", "--times", "--perms", "--chmod=Du+w", "--compress", "--force"]
         command.append("--partial-dir=.loscar-partial")  # A new session continues an interrupted file.
         # With --progress, rsync writes every second, so it ends at once if this process is killed.
@@ -211,7 +217,7 @@ async def open_session(host: HostConfig) -> AsyncIterator[SshSession]:
         # A session starts in the home directory.
         remote_command = shlex.join([re.sub("^~/", "./", host.python), "-c", BOOTSTRAP])
         async with _running(["ssh", *options, "--", host.ssh, remote_command], stdin=PIPE, stderr=errors) as process:
-            session = SshSession(host, settings.get("hostname", ""), control_path, process, errors)
+            session = SshSession(host, settings.get("hostname", ""), control_path, process, errors, Path(scratch))
             session.send(LOADER)
             session.send([(name, _read_source(name)) for name in AGENT_MODULES])
             keepalive = asyncio.create_task(_keep_alive(session))

@@ -35,7 +35,7 @@ def pack_wheel(name: str, packages: Sequence[str], directory: Path) -> Path:
         files |= {str(path.relative_to(root.parent)): path.read_bytes() for path in paths}
     if name == "loscar":
         files["loscar_attach.pth"] = Path(str(distribution.locate_file("loscar_attach.pth"))).read_bytes()
-    description = distribution.read_text("METADATA") or ""
+    description = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
 
     digest = hashlib.sha256(b"".join([description.encode(), *map(str.encode, files), *files.values()])).hexdigest()
     version = f"{distribution.version.partition('+')[0]}+h{digest[:10]}"

@@ -6,12 +6,15 @@ This module also runs on hosts that do not have LOSCAR yet, so it imports only t
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import site
 import sys
 import venv
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from importlib import metadata
 from pathlib import Path
 
 RUN_MODULE = """
@@ -21,6 +24,15 @@ import runpy
 runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 """
 """Acts as `python -m`, but the user's files in the working directory cannot hide a library. `-P` needs Python 3.11."""
+
+INHERIT_LINE = (
+    "import site, sys; site.addsitedir({!a}); [sys.modules.pop(name) for name, module in list(sys.modules.items())"
+    " if 'Namespace' in type(getattr(module, '__loader__', None)).__name__]\n"
+)
+"""Adds a directory of packages. An old package there may bind a namespace such as `google` to that directory alone."""
+
+REQUIRED_VERSION = re.compile(r"([\w.-]+) *(?:\[.*?\])? *(\(?[<>=!~](?!.*\bextra\b).*)")
+"""A package's dependency that has a version, and that no extra enables."""
 
 
 class VirtualEnvironment:
@@ -57,9 +69,8 @@ class VirtualEnvironment:
         try:
             if is_new:
                 venv.create(self.directory, clear=True, symlinks=True)
-                packages = next(self.directory.glob("lib/*/site-packages"))
-                lines = (f"import site; site.addsitedir({entry!a})\n" for entry in self._inherited)
-                (packages / "inherited.pth").write_text("".join(lines))
+            lines = (INHERIT_LINE.format(entry) for entry in self._inherited)
+            (self._packages / "inherited.pth").write_text("".join(lines))
             (self.directory / "installed").unlink(missing_ok=True)
             yield
             (self.directory / "base").write_text(self._base)
@@ -73,7 +84,26 @@ class VirtualEnvironment:
         """Return `pip install ARGUMENTS` for this environment. `pip` is a wheel or a directory that contains pip."""
         command = [f"{self.directory}/bin/python", f"{pip}/pip/__pip-runner__.py" if pip.is_dir() else f"{pip}/pip"]
         command += ["install", "--disable-pip-version-check", "--no-input", "--no-user", *arguments]
-        return [*command, "--extra-index-url", self.torch_index] if self.torch_index else command
+        if not self.torch_index:
+            return command
+        # An index line in the project's requirements removes all indexes that pip has read before it.
+        (indexes := self.directory / "indexes.txt").write_text(f"--extra-index-url {shlex.quote(self.torch_index)}")
+        return [*command, "--requirement", str(indexes)]
+
+    def find_version(self, name: str) -> str:
+        """Return the version of a package that this environment has or inherits, or an empty string."""
+        found = metadata.distributions(name=name, path=[str(self._packages), *self._inherited])
+        return next((distribution.version for distribution in found), "")
+
+    def list_required_versions(self) -> list[str]:
+        """Return constraints with the versions that this environment's own packages need, apart from LOSCAR."""
+        distributions = metadata.distributions(path=[str(self._packages)])
+        lines = (line for each in distributions if each.name != "loscar" for line in each.requires or ())
+        return sorted({match[1] + match[2] for match in map(REQUIRED_VERSION.fullmatch, lines) if match})
+
+    @property
+    def _packages(self) -> Path:
+        return next(self.directory.glob("lib/*/site-packages"))
 
     def _has_stamp(self, name: str, text: str) -> bool:
         file = self.directory / name

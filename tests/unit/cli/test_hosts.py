@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
 import subprocess
 import sys
 import time
+from importlib import metadata
 from pathlib import Path
+from typing import IO
 
 import pytest
+from packaging.requirements import Requirement
 
 from loscar_cli.hosts import ssh
 from loscar_cli.hosts.config import read_fleet_config
@@ -20,6 +24,7 @@ from loscar_cli.hosts.project_variables import ProjectVariables
 from loscar_cli.hosts.remote.agent import Agent
 from loscar_cli.hosts.remote.installation import choose_torch_build, list_gpus
 from loscar_cli.hosts.remote.workspace import list_files
+from loscar_cli.hosts.wheels import pack_wheel
 from loscar_cli.launch.failure_cause import append_cause
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.main import build_parser
@@ -202,7 +207,7 @@ def test_pytorch_build_suits_the_driver_and_all_gpus(output: str, build: str, mo
     Path("nvidia-smi").chmod(0o755)
     monkeypatch.setenv("PATH", str(Path.cwd()))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    assert choose_torch_build(list_gpus()).name == build
+    assert choose_torch_build(list_gpus()) == build
 
 
 def test_default_pytorch_is_the_tested_version() -> None:
@@ -254,8 +259,8 @@ LOCK = """
 package = [
     {name = "pyyaml", version = "6.0.2", source = {registry = "https://example.org"}},
     {name = "six", version = "1.17.0"},
-    {name = "numpy", version = "2.2.6"},
-    {name = "numpy", version = "2.3.0"},
+    {name = "numpy", version = "2.2.6", resolution-markers = ["python_version < '3.11'"]},
+    {name = "numpy", version = "2.3.0", markers = "python_version >= '3.11'"},
     {name = "torch", version = "2.9.1"},
     {name = "nvidia-nccl-cu12", version = "2.27.5"},
     {name = "lib", version = "0.1.0", source = {editable = "libs/lib"}},
@@ -277,7 +282,7 @@ package = [
                 "torch>=2",
             ],
         ),
-        (POETRY_PROJECT, "poetry.lock", ["pyyaml>=6.0,==6.*", "tool[x]>=1.2,==1.2.*", "torch"]),
+        (POETRY_PROJECT, "poetry.lock", ["pyyaml (>=6.0,<7.0)", "tool[x] (>=1.2,<1.3)", "torch (>=2.4,<3.0)"]),
     ],
     ids=["uv", "Poetry"],
 )
@@ -289,7 +294,55 @@ def test_pip_gets_the_sources_and_locked_versions_of_a_project(
     write(lock_file, LOCK)
     requirements = read_requirements(Path())
     assert requirements.arguments == arguments
-    assert requirements.preferences == ["pyyaml==6.0.2", "six==1.17.0"]
+    numpy = 'numpy==2.2.6; python_version < "3.11"', 'numpy==2.3.0; python_version >= "3.11"'
+    assert requirements.preferences[:5] == ["pyyaml==6.0.2", "six==1.17.0", *numpy, "torch==2.9.1"]
+    assert not any(line.startswith(("nvidia", "lib", "loscar")) for line in requirements.preferences)
+
+
+@pytest.mark.parametrize(
+    ("entry", "expected"),
+    [
+        ('{version = "^1.0", optional = true}', []),
+        ('{git = "https://example.org/lib.git", optional = true}', []),
+        ('{version = "^1.0", python = "<3.13"}', ['lib<2.0,>=1.0; python_version < "3.13"']),
+        ('{version = "*", markers = "sys_platform == \'linux\'"}', ['lib; sys_platform == "linux"']),
+        (
+            '[{version = "1.0", python = "<3.11"}, {version = "2.0", python = ">=3.11"}]',
+            ['lib==1.0; python_version < "3.11"', 'lib==2.0; python_version >= "3.11"'],
+        ),
+        ('{git = "git@example.org:me/lib.git", tag = "v1"}', ["lib @ git+ssh://git@example.org/me/lib.git@v1"]),
+        ('"^1.0 || ^3.0"', ["lib<4.0,>=1.0"]),
+        ('">=1,!=1.5"', ["lib!=1.5,>=1"]),
+    ],
+)
+def test_each_form_of_a_dependency_in_poetrys_table_reaches_pip(entry: str, expected: list[str]) -> None:
+    write("pyproject.toml", f"[tool.poetry.dependencies]\nlib = {entry}")
+    assert list(map(Requirement, read_requirements(Path()).arguments)) == list(map(Requirement, expected))
+
+
+def test_wheel_is_packed_from_a_distribution_with_egg_info(monkeypatch: pytest.MonkeyPatch) -> None:
+    write("old_lib/__init__.py")
+    write("old_lib.egg-info/PKG-INFO", "Metadata-Version: 2.1\nName: old_lib\nVersion: 1.0\n")
+    monkeypatch.syspath_prepend(Path.cwd())
+    [packed] = metadata.distributions(path=[str(pack_wheel("old_lib", ["old_lib"], Path("wheels")))])
+    assert (packed.name, packed.version[:5]) == ("old_lib", "1.0+h")
+
+
+def test_agent_reads_the_jobs_lock_as_nfs_demands(monkeypatch: pytest.MonkeyPatch) -> None:
+    fcntl = pytest.importorskip("fcntl")
+    flock = fcntl.flock
+
+    def flock_on_nfs(file: IO[str], operation: int) -> None:
+        if not (file.readable() if operation & fcntl.LOCK_SH else file.writable()):
+            raise OSError(errno.EBADF, "Bad file descriptor")
+        flock(file, operation)
+
+    monkeypatch.setattr(fcntl, "flock", flock_on_nfs)
+    monkeypatch.setattr(shutil, "which", str)  # The test needs no rsync.
+    agent = Agent()
+    agent.open("workspace")
+    assert not agent.describe_run("run-1")["is_job_alive"]
+    agent.remove_job()
 
 
 @pytest.mark.parametrize("source", ["{workspace = true}", "{index = 'private'}"])

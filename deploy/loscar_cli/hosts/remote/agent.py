@@ -18,6 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from loscar_cli.hosts.remote.installation import CHANGES_FILE
 from loscar_cli.hosts.remote.job import Job  # type: ignore[attr-defined,unused-ignore]  # Not on Windows.
 from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
@@ -150,6 +151,10 @@ class Agent:
         if are_copies:
             write_json(self._workspace.copies, read_json(self._workspace.copies, {}) | stamps)
 
+    def list_changed_packages(self) -> list[str]:
+        """Return the name and the version of each package for which the installation could not follow the project."""
+        return list(read_json(self._workspace.root / CHANGES_FILE, []))
+
     def ping(self) -> None:
         """Do nothing. The reply shows that the session is still open."""
 
@@ -280,7 +285,8 @@ class Agent:
         return {"outputs": outputs, "has_more": MAX_OUTPUT_BYTES in map(len, outputs), "is_alive": is_alive}
 
     def _is_job_alive(self) -> bool:
-        with self._workspace.lock.open("w") as lock, suppress(BlockingIOError):
+        # On NFS, a shared lock needs a file that is open for reading.
+        with self._workspace.lock.open("w+") as lock, suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Another session may be checking too.
             return False
         return True

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Sequence
 from importlib import util
 from pathlib import Path
-from typing import NamedTuple
 
 from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
@@ -17,12 +16,20 @@ from loscar_cli.hosts.remote.workspace import (
     JobSpec,
     Workspace,
     is_full_disk,
+    write_json,
 )
+from loscar_cli.launch.pins import Pins, read_name
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
 
 TORCH_INDEXES = "https://download.pytorch.org/whl"
 QUERY_TIMEOUT_S = 30
 NUM_QUOTED_LINES = 5
+
+CHANGES_FILE = "environment/changed-packages.json"
+"""Lists the names and the versions of the packages that differ from what the project or the launching machine has."""
+
+INSTALLATION_HINT = "correct the project's requirements, or pass a PIP_INDEX_URL with --env"
+TORCH_HINT = "check the host's connection, or in a hosts file, name another index with `torch_index`"
 
 DEVICE_PROBE = """
 import collections, json, os, sys, torch
@@ -50,32 +57,25 @@ Runner = Callable[[Sequence[str]], tuple[int, list[str]]]
 """Runs a command, and returns its exit status and the last lines of its standard error."""
 
 
-class TorchBuild(NamedTuple):
-    """The name of one of PyTorch's package indexes, and a version in it if the latest releases may be missing."""
-
-    name: str
-    version: str = ""
-
-
-def choose_torch_build(gpus: Sequence[tuple[int, float]]) -> TorchBuild:
-    """Return the build for GPUs with these major driver versions and compute capabilities.
+def choose_torch_build(gpus: Sequence[tuple[int, float]]) -> str:
+    """Return the name of PyTorch's index for GPUs with these major driver versions and compute capabilities.
 
     By NVIDIA's release notes, CUDA 12 needs driver 525 and CUDA 13 needs 580. PyTorch's builds for CUDA 13 have no
     kernels for capabilities below 7.5, and those for CUDA 12.6 have none for 10.0 and above.
 
     Example:
-        >>> choose_torch_build([(580, 8.6), (580, 6.1)]).name
+        >>> choose_torch_build([(580, 8.6), (580, 6.1)])
         'cu126'
     """
     if not gpus:
-        return TorchBuild("cpu")
+        return "cpu"
     driver = gpus[0][0]
     capabilities = [capability for _, capability in gpus]
     if driver >= 580 and min(capabilities) >= 7.5:
-        return TorchBuild("cu130")
+        return "cu130"
     if max(capabilities) >= 10:
-        return TorchBuild("cu128", "2.9.1")
-    return TorchBuild("cu126") if driver >= 525 else TorchBuild("cu118", "2.7.1")
+        return "cu128"
+    return "cu126" if driver >= 525 else "cu118"
 
 
 def list_gpus() -> list[tuple[int, float]]:
@@ -100,7 +100,6 @@ class Installation:
 
     Attributes:
         device_file: Has a description of the device and PyTorch's version, as a list in JSON.
-        has_ignored_lock: Whether `update` could not install the versions in the project's lock file.
     """
 
     def __init__(self, workspace: Workspace, spec: JobSpec, run: Runner) -> None:
@@ -110,8 +109,7 @@ class Installation:
         self._gpus = list_gpus()
         self._inherits_torch = spec.torch_index is None and _has_torch(needs_cuda=bool(self._gpus))
 
-        build = self._build = choose_torch_build(self._gpus)
-        index = f"{TORCH_INDEXES}/{build.name}" if spec.torch_index is None else spec.torch_index
+        index = f"{TORCH_INDEXES}/{choose_torch_build(self._gpus)}" if spec.torch_index is None else spec.torch_index
         self._environment = VirtualEnvironment(
             workspace.root / "environment",
             inherits_packages=self._inherits_torch,
@@ -123,7 +121,6 @@ class Installation:
         )
         self.directory = self._environment.directory
         self.device_file = self.directory / "device.json"
-        self.has_ignored_lock = False
 
     @property
     def is_current(self) -> bool:
@@ -137,35 +134,55 @@ class Installation:
             self._check_device(self.device_file)
 
     def _install_packages(self) -> None:
-        spec, wheels, environment = self._spec, self._workspace.wheels, self._environment
-        version = self._build.version or spec.torch_version
-        if spec.torch_index is None:
-            # A host may reach only a mirror of PyPI. pip would then wait for PyTorch's index once for every package.
-            is_unreachable, _ = self._run([sys.executable, "-Ic", INDEX_PROBE, f"{environment.torch_index}/torch/"])
-            if is_unreachable:
-                environment.torch_index = ""
-            elif sys.platform == "linux":  # If the index lacks this version, pip must not take PyPI's build of it.
-                version += f"+{self._build.name}"
-        own_wheels = str(wheels / spec.pip_wheel), f"{wheels / spec.loscar_wheel}[{spec.extras}]"
-        arguments = ["--no-compile", "--progress-bar=off", *spec.requirements, *own_wheels]
-        command = environment.make_install_command(wheels / spec.pip_wheel, arguments)
+        """Install PyTorch, the project and LOSCAR. Each step keeps the versions of the earlier ones if it can."""
+        spec, environment = self._spec, self._environment
+        # A host may reach only a mirror of PyPI. pip would then wait for PyTorch's index once for every package.
+        probe = [sys.executable, "-Ic", INDEX_PROBE, f"{environment.torch_index}/torch/"]
+        if spec.torch_index is None and self._run(probe)[0]:
+            environment.torch_index = ""
 
-        # The script is known to work with the launcher's PyTorch, and with the versions in its lock file. But these may
-        # not exist for the host's Python or GPU, and the project may require another PyTorch, so they are preferences.
-        torch_preference = [] if self._inherits_torch else [f"torch=={version}"]
-        attempts: list[list[str]] = [torch_preference + spec.preferences, torch_preference, spec.preferences, []]
-        constraints = self._workspace.job / "constraints.txt"
-        for lines in dict.fromkeys(map(tuple, attempts)):
-            constraints.write_text("\n".join(lines))
-            status, errors = self._run([*command, "--constraint", str(constraints)])
-            if status == 0:
-                self.has_ignored_lock = not set(spec.preferences).issubset(lines)
-                return
+        locked_torch = [line for line in spec.preferences if read_name(line) == "torch"]
+        pins = Pins(locked_torch or [f"torch=={spec.torch_version}"], self._workspace.job)
+        if not self._inherits_torch:
+            self._install_torch(pins)
+        torch_version = environment.find_version("torch")
+        if locked_torch and not any(torch_version.partition("+")[0] in line for line in locked_torch):
+            pins.dropped.add("torch")
+
+        pins.lines = [f"torch=={torch_version}", *(line for line in spec.preferences if line not in locked_torch)]
+        wheels = self._workspace.wheels
+        if spec.requirements:
+            # If the project requires LOSCAR, pip must not look for a package of that name in an index.
+            own_loscar = self._workspace.job / "loscar.txt"
+            own_loscar.write_text(f"loscar @ {(wheels / spec.loscar_wheel).as_uri()}")
+            self._install([*spec.requirements, "--constraint", str(own_loscar)], pins, INSTALLATION_HINT)
+        pins.lines += environment.list_required_versions()
+        own_wheels = str(wheels / spec.pip_wheel), f"{wheels / spec.loscar_wheel}[{spec.extras}]"
+        self._install(own_wheels, pins, INSTALLATION_HINT)
+        changes = [f"{name} {version}" for name in sorted(pins.dropped) if (version := environment.find_version(name))]
+        write_json(self._workspace.root / CHANGES_FILE, changes)
+
+    def _install_torch(self, pins: Pins) -> None:
+        """Install PyTorch without its dependencies, which the project may lock."""
+        # No other index may compete, because its newest version may be a build that the GPU cannot run.
+        index = self._environment.torch_index
+        variables = [f"PIP_INDEX_URL={index}", f"PIP_EXTRA_INDEX_URL={index}"] if index else []
+        self._install(["--no-deps", "torch"], pins, TORCH_HINT if index else INSTALLATION_HINT, variables)
+
+    def _install(self, arguments: Sequence[str], pins: Pins, hint: str, variables: Sequence[str] = ()) -> None:
+        errors: list[str] = []
+
+        def run(command: list[str]) -> int:
+            status, errors[:] = self._run(["env", *variables, *command])
+            return status
+
+        pip = self._workspace.wheels / self._spec.pip_wheel
+        command = self._environment.make_install_command(pip, ["--no-compile", "--progress-bar=off", *arguments])
+        if pins.install(command, run):
             cause = "\n".join(["the installation has failed:", *errors])
-            if is_full_disk("".join(errors)):
+            if is_full_disk(cause):
                 raise HostError(cause, FULL_DISK_HINT)
-        cause += f"\npip's whole output is in {self._workspace.installation_log} on the host"
-        raise HostError(cause, "correct the project's requirements, or pass a PIP_INDEX_URL with --env")
+            raise HostError(f"{cause}\npip's whole output is in {self._workspace.installation_log} on the host", hint)
 
     def _check_device(self, file: Path) -> None:
         status, lines = self._run(

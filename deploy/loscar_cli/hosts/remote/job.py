@@ -19,7 +19,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from loscar_cli.hosts.remote.installation import Installation
+from loscar_cli.hosts.remote.installation import CHANGES_FILE, Installation
 from loscar_cli.hosts.remote.tunnel import TunnelRelay
 from loscar_cli.hosts.remote.workspace import (
     LEASE_S,
@@ -89,7 +89,7 @@ class Job:
             installation.update()
 
         state.device, state.torch_version = read_json(installation.device_file)
-        state.has_ignored_lock = installation.has_ignored_lock
+        state.has_ignored_lock = bool(read_json(workspace.root / CHANGES_FILE))
         state.phase = "running"
         self._publish()
         return activate(installation.directory)

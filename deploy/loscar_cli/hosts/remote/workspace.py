@@ -89,7 +89,7 @@ class JobState:
         phase: A job is "running" from the end of its installation until its command exits. It is "lost" if its
             lease has expired before that command, or it was killed, as by a restart of the host.
         progress: The latest step of the installation.
-        has_ignored_lock: Whether the installation could not follow the project's lock file.
+        has_ignored_lock: Whether the installation has changed a version that the project or the launcher has.
         uses_tunnel: Whether a worker has reached the server through the SSH connection.
         exit_status: The exit status of the command, or 1 if the job has ended before it. It may be the script's own.
         was_stopped: Whether the job has interrupted its work, because the launcher no longer wanted it.
