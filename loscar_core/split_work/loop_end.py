@@ -67,8 +67,9 @@ class LoopEnd:
         is_complete = 0 < self.expected_steps * TICKS_PER_STEP <= furthest.report.position
 
         def may_go_further(worker: ScheduledWorker) -> bool:
-            if worker is main:
-                return worker.has_trained or not is_complete
+            if worker is main:  # If it catches up, its script will pass its ticks even after the run's end.
+                has_work = any(start < furthest.report.position for start, _ in worker.held)
+                return worker.has_trained or has_work or not is_complete
             is_relevant = self.expected_steps > 0 or (worker.has_trained and not is_lagging(worker))
             return worker.report.position > furthest.report.position or (is_relevant and not is_complete)
 

@@ -616,3 +616,15 @@ def test_adding_and_splitting_ranges_equal_the_general_operations() -> None:
 @pytest.mark.parametrize(("never_trained", "is_incomplete"), [(12, False), (13, True)])
 def test_run_is_incomplete_only_above_two_percent_of_all_batches(never_trained: int, is_incomplete: bool) -> None:
     assert MicroBatchCounts(600 - never_trained, never_trained=never_trained).is_incomplete == is_incomplete
+
+
+@pytest.mark.parametrize("has_work", [True, False])
+def test_run_ends_without_a_main_worker_that_catches_up_unless_it_has_work(has_work: bool) -> None:
+    """The main worker's script must pass its micro-batches anyway, so giving them up would save the user no time."""
+    scheduler, end = MicroBatchScheduler(heartbeat_s=2.0), 100 * TICKS_PER_STEP
+    scheduler.end.expected_steps = 100
+    held = ((80 * TICKS_PER_STEP, 81 * TICKS_PER_STEP),) * has_work
+    scheduler.record(b"main", "main", MicroBatchReport(per_step=1, held=held), now=0.0, is_main=True)
+    scheduler.record(b"other", "other", MicroBatchReport(per_step=1, position=end, has_ended=True), now=0.0)
+    scheduler.plan(now=0.0)
+    assert scheduler.end.tick == (0 if has_work else end)
