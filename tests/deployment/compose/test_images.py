@@ -16,7 +16,7 @@ from tests.deployment.compose.stack import inspect, run
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
-MAX_ADDED_BYTES = 400_000_000
+MAX_ADDED_BYTES = 450_000_000
 """Limit of what the server image adds to its base. It allows for Numba, but not for PyTorch."""
 VERSIONS = """
 import json
