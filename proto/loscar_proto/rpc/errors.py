@@ -57,9 +57,11 @@ _TLS_FAILURES = {
 """Explanation and hint for failed TLS handshakes, keyed by a substring of gRPC's details. Retrying does not help."""
 CONNECTION_CLOSED_MESSAGE = "the server closed the connection; it may require TLS"
 NOT_GRPC_MESSAGE = "the program on this port does not speak gRPC: is it another program's port? It may also require TLS"
+_LOOKUP_FAILURES = "Domain name not found", "Address lookup failed"
+"""The texts of gRPC's own resolver, which a user may select, and of the system's."""
 _CONNECT_FAILURES = {
     "Connection refused": "nothing listens there",
-    "Domain name not found": "the host name cannot be resolved",
+    **dict.fromkeys(_LOOKUP_FAILURES, "the host name cannot be resolved"),
     "Failed parsing HTTP/2": NOT_GRPC_MESSAGE,
     "Socket closed": CONNECTION_CLOSED_MESSAGE,
     "Connection reset": CONNECTION_CLOSED_MESSAGE,
@@ -192,7 +194,7 @@ def _explain_tunnel_failure(details: str, target: str | None) -> ProxyError | No
         return None
     if (status := _TUNNEL_STATUS_PATTERN.search(details)) is not None:
         return proxy.make_refusal_error(target, int(status[1]))
-    for marker in ("Connection refused", "Domain name not found", "No route to host", "Network is unreachable"):
+    for marker in ("Connection refused", *_LOOKUP_FAILURES, "No route to host", "Network is unreachable"):
         if marker in details and _PEER_PATTERN.search(details):
             return proxy.make_failure_error(target, marker)
     return None
