@@ -138,7 +138,7 @@ test-extra: $(needs.$(NAME)) ## Run the suite NAME=..., or list the suites.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
 test-all: test $(needs.slow) ## Run all tests, which takes an hour and a half on two cores.
-	$(PYTEST) -m "(extended or slow) and not long" --ignore tests/protocol --numprocesses $$(($(JOBS) + 1)) $(ARGS)
+	$(PYTEST) -m "(extended or slow) and not long" --ignore tests/protocol $(ARGS)
 	$(MAKE) --no-print-directory --jobs 2 containers-half simulations-half
 
 # Containers mostly wait, and simulations only compute. So the simulations use the time that the containers leave.

@@ -249,7 +249,7 @@ def test_crashed_test_process_reports_stack_and_leaves_no_children(tmp_path: Pat
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=240,  # The new test process starts cold, and shares the cores with the other tests.
         check=False,
     )
     assert "gw0 died, exit status 1" in result.stdout, result.stdout + result.stderr

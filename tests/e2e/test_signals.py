@@ -41,6 +41,7 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
     directory = tmp_path / "run"
     server = processes.server("--min-workers", "1", "--density", "0.5")
     common = {"cwd": SCRIPTS, "stdin": subprocess.DEVNULL, "stdout": broken_pipe, "stderr": broken_pipe}
+    common["start_new_session"] = True  # Linux divides the cores among sessions, and all test processes share one.
     loscar = [sys.executable, "-m", "loscar_cli"]
     worker = subprocess.Popen(
         [*loscar, "join", server.address, *TINY, "--name", "w"],
