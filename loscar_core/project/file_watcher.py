@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from importlib.util import source_from_cache
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -136,9 +137,8 @@ class FileWatcher:
             if redirected_files.current is not None or (status := os.stat(path)).st_nlink == 1:
                 return
             real_path = os.path.realpath(os.fsdecode(path))
-            saved = self.record.state_root.glob(f"state-*/{SAVED_DIR}*/{name_content(status)}")
-            for backup in (*saved, self.record.find_backup(self.record.to_name(real_path))):
-                if backup.samefile(real_path):
+            for backup in self._list_possible_links(real_path, name_content(status)):
+                if os.path.exists(backup) and backup.samefile(real_path):
                     os.unlink(real_path)
                     with open(real_path, "xb") as file, backup.open("rb") as old:
                         shutil.copymode(backup, real_path)
@@ -147,6 +147,14 @@ class FileWatcher:
                     if keeps_content:  # Otherwise the file would seem to have been changed by someone else.
                         os.utime(real_path, ns=(status.st_atime_ns, status.st_mtime_ns))
                     return
+
+    def _list_possible_links(self, real_path: str, content: str) -> Iterator[Path]:
+        """Yield where this run may keep a file's content, and then where the project's paused runs may."""
+        root = self.record.state_root
+        backup = self.record.find_backup(self.record.to_name(real_path)).relative_to(root)
+        for directory in chain([root], root.parent.glob("*")):
+            yield from directory.glob(f"state-*/{SAVED_DIR}*/{content}")
+            yield directory / backup
 
     def _on_open(self, path: _AnyPath, flags: int) -> None:
         if flags & (os.O_WRONLY | os.O_RDWR):

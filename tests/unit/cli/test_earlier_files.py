@@ -21,6 +21,7 @@ from loscar_core.project.earlier_files import (
     restore_skipped_files,
 )
 from loscar_core.project.file_watcher import FileWatcher, watching
+from loscar_core.project.saved_files import FileJournal
 from loscar_core.project.script_report import OUTPUT_DIRS_FILE
 from loscar_core.project.used_files import UsedFiles
 from tests.harness.processes.commands import wait_until
@@ -230,3 +231,21 @@ def test_state_directory_is_removed_although_a_heartbeat_arrives_meanwhile(
     monkeypatch.setattr(os, "rmdir", rmdir_after_heartbeat)
     remove_state_directory(directory)
     assert not directory.exists()
+
+
+@pytest.mark.parametrize(("mode", "expected"), [("w", "new"), ("a", "oldnew")])
+def test_second_run_does_not_change_the_files_that_a_paused_run_has_saved(
+    mode: str, expected: str, record: UsedFiles
+) -> None:
+    journal = FileJournal(record.project, record.state_root / "state-1", "")
+    journal.add("best.pt", appends=False)
+    saved = journal.save(open_files=())
+
+    with (
+        watching(FileWatcher(UsedFiles(record.project, record.project / "second-run"))),
+        Path("best.pt").open(mode) as file,
+    ):
+        file.write("new")
+    assert Path("best.pt").read_text() == expected
+    assert journal.restore(saved, {}, record.find_backup, lambda *_: False) == ["best.pt"]
+    assert Path("best.pt").read_text() == "old"
