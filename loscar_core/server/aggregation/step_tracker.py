@@ -55,6 +55,7 @@ class WorkerStepHistory:
         sweeps_since_step: Sweeps that its contributions have covered since `max_steps` last grew.
         late_scale: Factor for its updates until the clock reaches `late_until`.
         late_steps: Steps in these updates beyond the work that the others did meanwhile. They count as recent.
+        has_deferred_update: Whether it has sent only empty contributions since the guard has deferred an update.
         positions: (own steps, the run's steps) at its recent contributions with new steps, oldest first.
         has_unknown_momentum, has_averaged_momentum: The values of these fields in its last contribution.
     """
@@ -70,6 +71,7 @@ class WorkerStepHistory:
     late_scale: float = 1.0
     late_steps: float = 0.0
     late_until: float = 0.0
+    has_deferred_update: bool = False
     positions: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=MIN_WINDOW_STEPS))
     has_unknown_momentum: bool = False
     has_averaged_momentum: bool = False
@@ -181,6 +183,9 @@ class WorkerStepTracker:
         reserved = self._round_fraction + RESERVED_SWEEPS
         # The gap hides an absence if the worker is new to this server, or has since sent an empty contribution.
         is_late = gap > reserved or missed_steps > reserved * self._fastest_rate + MIN_WINDOW_STEPS
+        # A trial may end in a round to which the worker has sent nothing, so that the deferred update is yet to come.
+        was_deferred |= record.has_deferred_update
+        record.has_deferred_update = was_deferred and not update_steps
         if was_deferred:  # That is no absence, but the update still contains what an earlier absence has left.
             if record.late_until > history[-1][0]:
                 record.late_until = self._clock + 1
