@@ -27,6 +27,7 @@ from uuid import uuid4
 import psutil
 
 from loscar_core.errors import ResourceError
+from loscar_core.project.saved_files import detach_saved_files
 from loscar_core.project.script_report import OUTPUT_DIRS_FILE
 from loscar_core.project.used_files import BACKUP_DIR, REMOVED, SEVERAL_STEPS, TOOL_DIRECTORIES, UsedFiles, format_names
 from loscar_core.system.atomic_files import write_json
@@ -117,6 +118,7 @@ def keep_earlier_files(record: UsedFiles) -> Iterator[None]:
         # Otherwise another command is running in this directory, and its backups cover this command too.
         if is_claimed:
             _review_backups(record)  # The previous start may have been killed.
+            stack.callback(detach_saved_files, record.state_root)
             stack.callback(_review_backups, record)
             _make_backups(record)
             stack.enter_context(_recording_lifetime(record.state_root))

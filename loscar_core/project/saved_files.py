@@ -1,8 +1,9 @@
 """Keeps the files that a script has written in its training as they were at a snapshot, and puts them back.
 
 A `FileJournal` lists these files. Saving a closed file costs only a hard link, which `FileWatcher` detaches before the
-script writes to it again. A file that is open, or to which the script appends, is copied. Each Python process of the
-command imports this module at its start, so it must import only the standard library.
+script writes to it again. A file that is open, or to which the script appends, is copied. Other programs do not detach
+links, so `detach_saved_files` replaces them with copies when the script has ended. Each Python process of the command
+imports this module at its start, so it must import only the standard library.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ JOURNAL_FILE, SAVED_DIR = "written-files", "files"
 
 MAX_COPIED_BYTES = 16 << 20
 """A larger file on another file system is not saved. It gets a backup before a restart, if that fits on the disk."""
+
+MAX_DETACHED_BYTES = 2 << 30
+"""Total size of the copies that a pause makes. A script that keeps each epoch's model may have written far more."""
 
 MAX_MARKER_BYTES = 32
 """A file of this size from after the snapshot stays. It may tell the script that it has failed here before."""
@@ -54,6 +58,10 @@ def name_content(status: os.stat_result) -> str:
     return f"{status.st_ino}-{status.st_size}-{status.st_mtime_ns}"
 
 
+def read_inode(content: str) -> int:
+    return int(content.partition("-")[0])
+
+
 def read_size(content: str) -> int:
     return int(content.split("-")[1])
 
@@ -68,6 +76,19 @@ def read_status(path: Path) -> os.stat_result | None:
         status = path.stat()
         return status if stat.S_ISREG(status.st_mode) else None
     return None
+
+
+def detach_saved_files(state_root: Path) -> None:
+    """Replace the saved contents that are links to the script's files with copies, beginning with the smallest."""
+    with suppress(OSError):
+        statuses = {path: path.stat() for path in state_root.glob(f"state-*/{SAVED_DIR}*/*")}
+        links = [path for path, status in statuses.items() if status.st_nlink > 1 and name_content(status) == path.name]
+        room = min(MAX_DETACHED_BYTES, shutil.disk_usage(state_root).free // 2)
+        for path in sorted(links, key=lambda path: statuses[path].st_size):
+            if (room := room - statuses[path].st_size) < 0:
+                break
+            shutil.copy2(path, path.with_name("partial"))
+            path.with_name("partial").replace(path)
 
 
 class FileJournal:
@@ -152,7 +173,7 @@ class FileJournal:
             is_left_alone: Returns whether a file, which had the given size in the snapshot, must stay as it is.
 
         Raises:
-            OSError: If a file cannot be written.
+            OSError: If a file cannot be written, or if its saved content has been overwritten.
         """
         restored = []
         for index, (name, write) in enumerate(list(self.writes.items())):
@@ -186,22 +207,23 @@ class FileJournal:
         source = self._store / content
         if (status := read_status(path)) is not None and name_content(status) == content:
             return True
-        if not source.exists():
+        status = read_status(source)
+        is_overwritten = status is not None and status.st_ino == read_inode(content) and name_content(status) != content
+        if status is None or is_overwritten:
             source, status = backup, read_status(backup)
-            if status is None or (status.st_size, status.st_mtime_ns) != (
-                read_size(content),
-                read_time(content),
-            ):
+            if status is None or (status.st_size, status.st_mtime_ns) != (read_size(content), read_time(content)):
+                if is_overwritten:
+                    raise OSError(f"another program has overwritten {path}, and the run has no other copy of it")
                 return False
 
-        # A link that has changed, or a copy, would not be detached before the next write.
+        # A link to a copy would not be detached before the next write.
         path.parent.mkdir(parents=True, exist_ok=True)
         partial = path.with_name(f".loscar-{os.urandom(8).hex()}")
         if is_open:
             shutil.copyfile(source, path)
         else:
             if not (name_content(source.stat()) == content and _try_link(source, partial)):
-                shutil.copyfile(source, partial)
+                shutil.copy2(source, partial)
                 with suppress(OSError):
                     shutil.copymode(path, partial)
             partial.replace(path)

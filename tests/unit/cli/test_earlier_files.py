@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from loscar_core.errors import ResourceError
-from loscar_core.project import earlier_files
+from loscar_core.project import earlier_files, saved_files
 from loscar_core.project.earlier_files import (
     ALIVE_MARKER,
     TRAINING_MARKER,
@@ -21,7 +21,7 @@ from loscar_core.project.earlier_files import (
     restore_skipped_files,
 )
 from loscar_core.project.file_watcher import FileWatcher, watching
-from loscar_core.project.saved_files import FileJournal
+from loscar_core.project.saved_files import FileJournal, SavedFiles
 from loscar_core.project.script_report import OUTPUT_DIRS_FILE
 from loscar_core.project.used_files import UsedFiles
 from tests.harness.processes.commands import wait_until
@@ -233,14 +233,18 @@ def test_state_directory_is_removed_although_a_heartbeat_arrives_meanwhile(
     assert not directory.exists()
 
 
+def save_snapshot(record: UsedFiles, *names: str) -> tuple[FileJournal, SavedFiles]:
+    journal = FileJournal(record.project, record.state_root / "state-1", "")
+    for name in names:
+        journal.add(name, appends=False)
+    return journal, journal.save(open_files=())
+
+
 @pytest.mark.parametrize(("mode", "expected"), [("w", "new"), ("a", "oldnew")])
 def test_second_run_does_not_change_the_files_that_a_paused_run_has_saved(
     mode: str, expected: str, record: UsedFiles
 ) -> None:
-    journal = FileJournal(record.project, record.state_root / "state-1", "")
-    journal.add("best.pt", appends=False)
-    saved = journal.save(open_files=())
-
+    journal, saved = save_snapshot(record, "best.pt")
     with (
         watching(FileWatcher(UsedFiles(record.project, record.project / "second-run"))),
         Path("best.pt").open(mode) as file,
@@ -249,3 +253,37 @@ def test_second_run_does_not_change_the_files_that_a_paused_run_has_saved(
     assert Path("best.pt").read_text() == expected
     assert journal.restore(saved, {}, record.find_backup, lambda *_: False) == ["best.pt"]
     assert Path("best.pt").read_text() == "old"
+
+
+def test_program_without_loscar_does_not_change_the_files_that_a_paused_run_has_saved(record: UsedFiles) -> None:
+    with restarted_script(record):
+        journal, saved = save_snapshot(record, "best.pt")
+    Path("best.pt").write_text("new")
+
+    assert journal.restore(saved, {}, record.find_backup, lambda *_: False) == ["best.pt"]
+    assert (Path("best.pt").read_text(), Path("best.pt").stat().st_mtime) == ("old", TRAINED_AT)
+
+
+def test_pause_copies_the_smallest_files_up_to_a_limit(record: UsedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saved_files, "MAX_DETACHED_BYTES", 8)
+    Path(EPOCH_FILES[0]).write_text("large")
+    with restarted_script(record):
+        save_snapshot(record, *EPOCH_FILES, "best.pt")
+    assert [name for name in (*EPOCH_FILES, "best.pt") if Path(name).stat().st_nlink > 1] == [EPOCH_FILES[0]]
+
+
+def test_file_that_was_overwritten_after_a_power_failure_is_not_taken_for_the_saved_one(record: UsedFiles) -> None:
+    journal, saved = save_snapshot(record, "best.pt")
+    Path("best.pt").write_text("new")
+
+    with pytest.raises(OSError, match=r"another program has overwritten .*best\.pt"):
+        journal.restore(saved, {}, record.find_backup, lambda *_: False)
+
+
+def test_run_that_was_copied_without_its_times_gets_its_files_back(record: UsedFiles, tmp_path: Path) -> None:
+    _, saved = save_snapshot(record, "best.pt")
+    copy = Path(shutil.copytree(record.project, tmp_path / "copy", copy_function=shutil.copy))
+    (copy / "best.pt").write_text("new")
+
+    FileJournal(copy, copy / "run/state-1", "").restore(saved, {}, record.find_backup, lambda *_: False)
+    assert (copy / "best.pt").read_text() == "old"

@@ -378,7 +378,8 @@ class Continuation:
         try:
             self._files.restore(files, only_logs=self.lacks_results)
         except OSError as error:
-            raise ResourceError(f"cannot give the script its earlier files back: {error}") from None
+            hint = "if that cannot be corrected, start a new run from this run's model with --init-from (docs/runs.md)"
+            raise ResourceError(f"cannot give the script its earlier files back: {error}").with_hint(hint) from None
         self._group.gather(None)
 
     def _repeat_from(self, step: int) -> None:
