@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from loscar_core.errors import ResourceError
-from loscar_core.project import earlier_files, saved_files
+from loscar_core.project import earlier_files
 from loscar_core.project.earlier_files import (
     ALIVE_MARKER,
     TRAINING_MARKER,
@@ -21,7 +21,7 @@ from loscar_core.project.earlier_files import (
     restore_skipped_files,
 )
 from loscar_core.project.file_watcher import FileWatcher, watching
-from loscar_core.project.saved_files import FileJournal, SavedFiles
+from loscar_core.project.saved_files import MAX_DETACHED_BYTES, FileJournal, SavedFiles
 from loscar_core.project.script_report import OUTPUT_DIRS_FILE
 from loscar_core.project.used_files import UsedFiles
 from tests.harness.processes.commands import wait_until
@@ -264,12 +264,12 @@ def test_program_without_loscar_does_not_change_the_files_that_a_paused_run_has_
     assert (Path("best.pt").read_text(), Path("best.pt").stat().st_mtime) == ("old", TRAINED_AT)
 
 
-def test_pause_copies_the_smallest_files_up_to_a_limit(record: UsedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(saved_files, "MAX_DETACHED_BYTES", 8)
-    Path(EPOCH_FILES[0]).write_text("large")
+def test_pause_copies_the_smallest_files_up_to_a_limit(record: UsedFiles) -> None:
     with restarted_script(record):
-        save_snapshot(record, *EPOCH_FILES, "best.pt")
-    assert [name for name in (*EPOCH_FILES, "best.pt") if Path(name).stat().st_nlink > 1] == [EPOCH_FILES[0]]
+        with open("huge.pt", "wb") as sparse_file:
+            sparse_file.truncate(MAX_DETACHED_BYTES)
+        save_snapshot(record, "huge.pt", "best.pt")
+    assert [Path(name).stat().st_nlink for name in ("huge.pt", "best.pt")] == [2, 1]
 
 
 def test_file_that_was_overwritten_after_a_power_failure_is_not_taken_for_the_saved_one(record: UsedFiles) -> None:
