@@ -1,17 +1,24 @@
-"""What `loscar launch` and `loscar join` exchange with the processes of a training command. Needs no PyTorch."""
+"""What `loscar launch` and `loscar join` exchange with the processes of a training command. Needs no PyTorch.
+
+Each worker has a directory with the `Orders` of the supervising process, and a `Report` of each of its own processes.
+Every file there has one writer, which replaces it atomically.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from typing_extensions import Self
 
 from loscar_core.errors import ConfigError, LoscarError, RunFinishedError, SlowLinkError
-from loscar_core.system.atomic_files import write_json
+from loscar_core.system.atomic_files import write_atomic, write_json
+from loscar_core.system.files import read_replaced_file
 
 ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 """The environment variable that passes the settings of `ScriptProcess` to the command, as JSON."""
@@ -28,26 +35,10 @@ OBSOLETE_STATE_FILE = "obsolete"
 OUTPUT_DIRS_FILE = "output-directories"
 """A file beside the optimizers' states that lists the directories to which the script has saved weights."""
 
-PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
-"""The process that has started the command locks one while it lives, and creates the other once the server answers."""
+ORDERS_FILE, FAILURE_FILE = "orders.json", "FailureRecord.json"
 
-NOT_MAIN_FILE = "not-main"
-"""A file with which that process tells the command that the run has another main worker."""
-
-FIRST_EXITED_FILE = "first-exited"
-"""A file with which that process tells further copies of the command that the first copy has succeeded."""
-
-INTERRUPT_RECEIPT_FILE = "interrupted"
-"""A file with which the command tells that process that it has received SIGINT."""
-
-JOINING_FILE = "joining"
-"""A file with which the command tells that process that it has prepared its data, and is about to join the run."""
-
-HOLD_FILE = "hold"
-"""While that process keeps this file, the command does not join, because its further copies are still starting."""
-
-JOINED_FILE = "joined"
-"""A file with which the command tells that process that it has joined the run."""
+PARENT_LOCK_FILE = "parent.lock"
+"""The process that has started the command locks this file while it lives."""
 
 
 def no_optimizer_step_error() -> LoscarError:
@@ -59,26 +50,7 @@ def no_optimizer_step_error() -> LoscarError:
 
 
 @dataclass(frozen=True)
-class _Record:
-    """A value that the command leaves for its parent process, in a JSON file that is named after the class."""
-
-    @classmethod
-    def file_in(cls, directory: Path) -> Path:
-        return directory / f"{cls.__name__}.json"
-
-    def write(self, directory: Path) -> None:
-        with suppress(OSError):  # A full disk must not fail the script.
-            write_json(self.file_in(directory), asdict(self))
-
-    @classmethod
-    def read(cls, directory: Path) -> Self | None:
-        """Return the record in `directory`, or None if no process has written one."""
-        file = cls.file_in(directory)
-        return cls(**json.loads(file.read_bytes())) if file.exists() else None
-
-
-@dataclass(frozen=True)
-class FailureRecord(_Record):
+class FailureRecord:
     """The error or signal that has ended a script. An exit handler cannot set the exit code, so the parent does.
 
     Attributes:
@@ -95,38 +67,19 @@ class FailureRecord(_Record):
         """Whether the worker was only too late or too slow to take part in the run."""
         return self.exit_code in (RunFinishedError.exit_code, SlowLinkError.exit_code)
 
-
-@dataclass(frozen=True)
-class TrainingRecord(_Record):
-    """The process of a command that has joined the run last. A command such as `bash sweep.sh` may have several.
-
-    Attributes:
-        arguments: The result of `list_arguments` in that process.
-        has_succeeded: Whether it has exited without an error.
-    """
-
-    pid: int
-    arguments: list[str]
-    has_succeeded: bool = False
+    def write(self, failure_dir: Path) -> None:
+        """Leave the failure for the process that has passed `--failure-dir`."""
+        with suppress(OSError):  # A full disk must not hide the failure itself.
+            write_json(failure_dir / FAILURE_FILE, asdict(self))
 
     @classmethod
-    def precedes_this_process(cls, directory: Path) -> bool:
-        """Return whether the run belongs to an earlier training, which this process does not repeat after a failure."""
-        record = cls.read(directory)
-        if record is None or (not record.has_succeeded and record.arguments == list_arguments()):
-            return False
-        import psutil  # Most processes never get here, and all of them import this module.
-
-        return not psutil.pid_exists(record.pid)  # Otherwise this is a further rank or a child of that process.
-
-
-def list_arguments() -> list[str]:
-    """Return this process's arguments, without those that differ between the ranks of a worker."""
-    return [argument for argument in sys.orig_argv[1:] if not argument.startswith(("--local-rank", "--local_rank"))]
+    def read(cls, failure_dir: Path) -> Self | None:
+        file = failure_dir / FAILURE_FILE
+        return cls(**json.loads(file.read_bytes())) if file.exists() else None
 
 
 @dataclass(frozen=True)
-class FinalModelRecord(_Record):
+class FinalModelRecord:
     """The result of writing the run's final model.
 
     Attributes:
@@ -140,3 +93,98 @@ class FinalModelRecord(_Record):
     error: str
     is_global: bool
     is_complete: bool
+
+
+@dataclass(frozen=True)
+class Orders:
+    """What the supervising process tells a worker's processes.
+
+    Attributes:
+        is_server_ready: Whether the server answers. Until then, the command waits after importing PyTorch.
+        may_be_main: False if the run has another main worker.
+        is_held: Whether the command must not join yet, because its further copies are still starting.
+        has_first_succeeded: Whether the machine's first copy of the command has ended without an error.
+    """
+
+    is_server_ready: bool = False
+    may_be_main: bool = True
+    is_held: bool = False
+    has_first_succeeded: bool = False
+
+    def write(self, directory: Path) -> None:
+        """Replace a worker's orders. Raises OSError."""
+        write_json(directory / ORDERS_FILE, asdict(self))
+
+    @classmethod
+    def read(cls, directory: Path) -> Self:
+        with suppress(FileNotFoundError):
+            return cls(**json.loads(read_replaced_file(directory / ORDERS_FILE)))
+        return cls()
+
+
+@dataclass
+class Report:
+    """What one process of a command tells the supervising process, and the command's other processes.
+
+    A command may have several processes: ranks, further attempts, or the trainings of `bash sweep.sh`.
+
+    Attributes:
+        is_joining: Whether it has prepared its data, and is about to join the run.
+        joined_ns, failed_ns: The `time.monotonic_ns()` of these events, or 0.
+        is_main: Whether it has joined as the main worker. Its descendants inherit this role.
+        arguments: The result of `list_arguments` if it has joined as its worker's first rank, and otherwise None.
+        is_interrupted: Whether it has received SIGINT.
+        has_succeeded: Whether it has seen the run's end, and exited without an error.
+    """
+
+    pid: int = field(default_factory=os.getpid)
+    is_joining: bool = False
+    joined_ns: int = 0
+    is_main: bool = False
+    arguments: list[str] | None = None
+    is_interrupted: bool = False
+    failed_ns: int = 0
+    failure: FailureRecord | None = None
+    final_model: FinalModelRecord | None = None
+    has_succeeded: bool = False
+
+    def write(self, directory: Path) -> None:
+        """Save the report, unless this process is only a fork of its owner."""
+        written = None
+        # Another thread or a signal's handler may change and write the report meanwhile.
+        while self.pid == os.getpid() and written != (fields := asdict(self)):
+            with suppress(OSError):  # A full disk must not fail the script.
+                write_atomic(directory / f"report-{self.pid}.json", json.dumps(fields), is_shared=True)
+            written = fields
+
+
+def read_reports(directory: Path) -> list[Report]:
+    """Return the reports of a worker's processes, in the order in which they have joined."""
+    reports = []
+    for file in directory.glob("report-*.json"):
+        fields = json.loads(read_replaced_file(file))
+        for name, cls in (("failure", FailureRecord), ("final_model", FinalModelRecord)):
+            fields[name] = fields[name] and cls(**fields[name])
+        reports.append(Report(**fields))
+    return sorted(reports, key=lambda report: report.joined_ns)
+
+
+def find_failure(reports: Sequence[Report]) -> FailureRecord | None:
+    """Return a worker's latest failure, unless a further attempt has joined since."""
+    latest = max(reports, key=lambda report: max(report.failed_ns, report.joined_ns), default=Report())
+    return latest.failure if latest.failed_ns >= latest.joined_ns else None
+
+
+def is_further_training(directory: Path) -> bool:
+    """Return whether the run belongs to an earlier training, which this process does not repeat after a failure."""
+    leaders = [report for report in read_reports(directory) if report.arguments is not None]
+    if not leaders or (not leaders[-1].has_succeeded and leaders[-1].arguments == list_arguments()):
+        return False
+    import psutil  # Most processes never get here, and all of them import this module.
+
+    return not psutil.pid_exists(leaders[-1].pid)  # Otherwise this is a further rank or a child of that process.
+
+
+def list_arguments() -> list[str]:
+    """Return this process's arguments, without those that differ between the ranks of a worker."""
+    return [argument for argument in sys.orig_argv[1:] if not argument.startswith(("--local-rank", "--local_rank"))]

@@ -7,13 +7,16 @@ import mmap
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import IO
+from typing import IO, TypeVar
 
 from loscar_core.errors import ConfigError
 
 REPLACE_TIMEOUT_S = 5.0
 REPLACE_RETRY_INTERVAL_S = 0.05
+
+_Result = TypeVar("_Result")
 
 
 def read_user_text(path: Path, errors: str = "strict") -> str:
@@ -45,13 +48,21 @@ def replace_file(source: Path, target: Path) -> None:
     Windows rejects this while another process has either file open, as virus scanners briefly do with every new file.
     There, the call therefore tries again for up to `REPLACE_TIMEOUT_S`.
     """
+    _retry_on_windows(lambda: source.replace(target), target)
+
+
+def read_replaced_file(path: Path) -> bytes:
+    """Read a file that another process replaces from time to time, which briefly denies the access on Windows."""
+    return _retry_on_windows(path.read_bytes, path)
+
+
+def _retry_on_windows(operation: Callable[[], _Result], path: Path) -> _Result:
     deadline_s = time.monotonic() + REPLACE_TIMEOUT_S
     while True:
         try:
-            source.replace(target)
-            return
+            return operation()
         except PermissionError:
-            if sys.platform != "win32" or target.is_dir() or time.monotonic() >= deadline_s:
+            if sys.platform != "win32" or path.is_dir() or time.monotonic() >= deadline_s:
                 raise
         time.sleep(REPLACE_RETRY_INTERVAL_S)
 

@@ -64,14 +64,14 @@ def start_command(
     )
 
 
-def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals, receipt: Path | None) -> None:
+def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals, has_received: Callable[[], bool]) -> None:
     """Send a signal that this process has received to its child, unless the child has received it too.
 
-    The child creates the file `receipt` when it receives SIGINT.
+    `has_received` returns whether the child has reported a SIGINT.
     """
 
     def interrupt() -> None:
-        if receipt is None or not receipt.exists():
+        if not has_received():
             process.send_signal(number)
 
     # On Windows, all signals come from the console, which sends them to each of its processes.

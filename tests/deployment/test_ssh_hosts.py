@@ -458,6 +458,21 @@ def test_nat_connects_a_host_without_the_laptop(hosts: SshHosts, processes: Proc
     assert read_summary_hosts(hosts) == {"gpu1": "finished", "router": "finished"}
 
 
+def test_main_host_that_forbids_forwarding_is_named_and_the_others_train(hosts: SshHosts) -> None:
+    keys = hosts.gpu1.home / ".ssh/authorized_keys"
+    keys.write_text(f"no-port-forwarding {keys.read_text()}")
+    (hosts.project / "slow").touch()
+    command = f"--hosts gpu1,box --main-worker gpu1 --detach -- {COMMAND}"
+    assert "gpu1: SSH cannot forward a connection to the server" in output_of(hosts.launch(command))
+    wait_for_batches(hosts.box)
+    assert "AllowTcpForwarding" in output_of(hosts.loscar("status"), ConnectError.exit_code)
+
+    speed_up(hosts.gpu1, hosts.box)
+    wait_until_idle(hosts.gpu1, hosts.box, deadline_s=WAIT_S)
+    output_of(hosts.launch(command))
+    assert_final_model(hosts)
+
+
 def test_option_is_refused_for_a_run_that_was_started_without_it(hosts: SshHosts) -> None:
     (hosts.project / "slow").touch()
     output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 --detach --keep-checkpoints 2 -- {COMMAND}"))

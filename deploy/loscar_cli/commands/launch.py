@@ -29,7 +29,7 @@ from loscar_cli.launch.run_history import (
 from loscar_cli.log_format import announce, announces_to_terminal
 from loscar_cli.monitor.dashboard.link import format_dashboard_line, read_token
 from loscar_cli.run_dir.ownership import has_run_config
-from loscar_cli.run_dir.reader import HOSTS_DIR, load_options
+from loscar_cli.run_dir.reader import HOSTS_DIR, load_options, read_statuses
 from loscar_cli.run_dir.seed import choose_seed
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions, parse_metadata
@@ -51,7 +51,6 @@ from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
-    from loscar_cli.hosts.fleet import FleetWorkers
     from loscar_cli.hosts.plan import FleetPlan
     from loscar_core.server.status import RunStatus
 
@@ -341,30 +340,35 @@ def _wait_for_port(host: str, port: int) -> None:
 
 async def _watch(args: Namespace, selected: SelectedRun, plan: FleetPlan, ports: tuple[int, str]) -> int:
     """Follow hosts whose server belongs to another command, and return the exit status of this one."""
-    from loscar_cli.hosts.run_watcher import RunWatcher
+    from loscar_cli.hosts.watching_machine import WatchingMachine
+    from loscar_cli.launch.state_machine import Launch
     from loscar_cli.run_dir.report import add_final_host_states
 
     run_dir, (port, dashboard) = args.output / selected.name, ports
     # The other options concern this machine, or each host gets its own.
     server_options = _list_server_options(args) | dict.fromkeys(("dashboard", "run_name", "log_level"), False)
     server_arguments = options.to_arguments(server_options | {"no_split_work": args.no_split_work})
-    fleet = plan.make_fleet(selected, server_arguments, port=port, dashboard=dashboard)
+    fleet, machines = plan.make_machines(selected, server_arguments, port=port, dashboard=dashboard)
     if dashboard:
-        fleet.launch.remove_server_addresses()
+        fleet.remove_server_addresses()
         announce(*filter(None, [selected.note]), f"{selected.action} {selected.name} on {plan.main_host}.")
 
-    status = await RunWatcher(fleet, detaches=args.detach).watch(shows_table=not (selected.is_running and dashboard))
-    if status is not None and fleet.final_status is not None:
+    hosts = [machine.make_progress(attaches=selected.is_running) for machine in machines.values()]
+    launch = Launch(selected.name, hosts, is_local=False, detaches=args.detach)
+    outcome = await WatchingMachine(fleet).launch(launch, machines)
+    if outcome.error is not None:
+        raise outcome.error
+    if outcome.status is not None and launch.main is not None and (statuses := read_statuses(run_dir)):
         add_final_host_states(run_dir)
-        assert fleet.main is not None
-        _announce_end(args, fleet.final_status, status, run_dir, fleet.main.failure)
-    return status or 0
+        _announce_end(args, statuses[-1], outcome.status, run_dir, launch.main.failure)
+    return outcome.status or 0
 
 
 async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any], plan: FleetPlan | None) -> int:
     """Run the server and the workers, and return the exit status of the training command."""
+    from loscar_cli.launch.local_machine import LocalMachine
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-    from loscar_cli.launch.supervisor import supervise
+    from loscar_cli.launch.state_machine import Launch
     from loscar_cli.run_dir.integrity import lacks_only_results
 
     run_dir = args.output / selected.name
@@ -385,12 +389,8 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         link=args.link,
         failure_dir=args.failure_dir,
     )
-    local = ScriptWorkers(script)
-    workers: ScriptWorkers | FleetWorkers = local
-    if plan is not None:
-        from loscar_cli.hosts import fleet
-
-        workers = fleet.FleetWorkers(plan.make_fleet(selected, []), local)
+    workers = ScriptWorkers(script)
+    machines = {} if plan is None else plan.make_machines(selected, [])[1]
     retry = (
         "To train on the main worker again after Ctrl+C"
         if args.unattended
@@ -409,16 +409,15 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         if not workers.has_main_exited:  # An invitation would hide the error of a script that has failed at once.
             _announce_start(args, selected, addresses)
 
-    outcome = await supervise(
-        server,
-        workers,
-        address=local_url,
-        run_dir=run_dir,
-        seed=None if args.no_split_work else settings["seed"],
-        on_ready=on_ready,
-        advise=lambda status: [_advise(args, run_dir, local.failure, status, retry)],
-        reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
-    )
+    def advise(status: int) -> list[str]:
+        return [_advise(args, run_dir, workers.failure, status, retry)]
+
+    hosts = [machine.make_progress(attaches=False) for machine in machines.values()]
+    reconnect_wait_s = RECONNECT_WAIT_S if selected.is_taken_over else 0.0
+    launch = Launch(selected.name, hosts, is_local=True, reconnect_wait_s=reconnect_wait_s)
+    local = LocalMachine(server, workers, local_url, run_dir, on_ready, advise)
+    outcome = await local.launch(launch, machines, seed=None if args.no_split_work else settings["seed"])
+    status = outcome.status or 0
     if outcome.run is not None:
         if server.was_interrupted and outcome.run.phase == "finished" and not RunDirectory.is_complete(run_dir):
             raise ResourceError(f"{run_dir.name} has finished, but its server was ended before it had saved the run")
@@ -427,12 +426,12 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
 
             add_final_host_states(run_dir)
         if not args.unattended:
-            _announce_end(args, outcome.run, outcome.exit_status, run_dir, local.failure)
-        if not outcome.exit_status and "keep_checkpoints" not in settings:
+            _announce_end(args, outcome.run, status, run_dir, workers.failure)
+        if not status and "keep_checkpoints" not in settings:
             _release_checkpoints(outcome.run, run_dir)
-    if not isinstance(workers, ScriptWorkers) and workers.error is not None:
-        raise workers.error
-    return outcome.exit_status
+    if outcome.error is not None:
+        raise outcome.error
+    return status
 
 
 def _release_checkpoints(run: RunStatus, run_dir: Path) -> None:

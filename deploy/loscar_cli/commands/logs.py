@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from argparse import ArgumentParser, Namespace
+from pathlib import Path
 
 from loscar_cli.hosts.host_files import HostFiles
+from loscar_cli.hosts.remote.messages import ReadJob
+from loscar_cli.hosts.remote.workspace import Workspace
 from loscar_cli.hosts.remote_run import RemoteRun, find_run_with_hosts
 from loscar_core.errors import ConfigError
 from loscar_core.system import event_loops
@@ -40,18 +43,18 @@ def run(args: Namespace) -> int:
 
 async def _print_output(remote: RemoteRun, name: str, *, follows: bool) -> None:
     files = HostFiles(remote.run_dir, name)
-    saved = files.read_saved()
+    saved = files.saved
     _write(files.log.read_bytes() if files.log.exists() else b"")
     if not saved.has_job:
         return
-    offsets = saved.offsets
-    async with remote.connect(name) as (session, _):
+    async with remote.connect(name) as (session, found):
+        offsets = dict(zip(map(str, Workspace(Path(found.root)).outputs), saved.offsets, strict=True))
         while True:
-            reply = await session.call("read_outputs", offsets=offsets)
-            offsets = [offset + len(text) for offset, text in zip(offsets, reply["outputs"], strict=True)]
-            _write("".join(reply["outputs"]).encode("latin-1"))
-            if not reply["has_more"]:
-                if not (follows and reply["is_alive"]):
+            report = await session.call(ReadJob(offsets))
+            offsets = {path: offsets[path] + len(part) for path, part in zip(offsets, report.parts, strict=True)}
+            _write("".join(report.parts).encode("latin-1"))
+            if not report.has_more:
+                if not (follows and report.state.phase in ("installing", "running")):
                     return
                 await asyncio.sleep(FOLLOW_INTERVAL_S)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
@@ -30,30 +30,29 @@ class SavedHost(msgspec.Struct):
 
 
 class HostFiles:
-    """The files of one host in the run's directory on the launching machine."""
+    """The files of one host in the run's directory on the launching machine. A full disk must not end the run."""
 
     def __init__(self, run_dir: Path, name: str) -> None:
         self.log = run_dir / "logs" / f"worker-{name}.log"
-        self._name = name
-        self._saved = run_dir / HOSTS_DIR / f"{name}.json"
-
-    def read_saved(self) -> SavedHost:
+        self.saved = SavedHost(name)
+        self._saved_file = run_dir / HOSTS_DIR / f"{name}.json"
         with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode(self._saved.read_bytes(), type=SavedHost)
-        return SavedHost(self._name)
+            self.saved = msgspec.json.decode(self._saved_file.read_bytes(), type=SavedHost)
 
-    def save(self, saved: SavedHost) -> None:
-        with suppress(OSError):  # A full disk must not end the run.
-            if saved != self.read_saved() or not self._saved.exists():
-                self._saved.parent.mkdir(exist_ok=True)
-                write_atomic(self._saved, msgspec.json.encode(saved))
+    def save(self, **changes: object) -> None:
+        self.saved = msgspec.structs.replace(self.saved, **changes)
+        with suppress(OSError):
+            self._saved_file.parent.mkdir(exist_ok=True)
+            write_atomic(self._saved_file, msgspec.json.encode(self.saved))
 
-    def append_to_log(self, outputs: Iterable[bytes]) -> None:
+    def append_to_log(self, outputs: Sequence[bytes]) -> None:
+        """Add the next part of each of `Workspace.outputs`."""
         with suppress(OSError):
             self.log.parent.mkdir(exist_ok=True)
             with self.log.open("ab") as file:
                 rotate_if_large(self.log)
                 file.writelines(outputs)
+        self.save(offsets=[offset + len(part) for offset, part in zip(self.saved.offsets, outputs, strict=True)])
 
 
 def claim_host(run_dir: Path, name: str) -> AbstractContextManager[bool]:

@@ -18,15 +18,14 @@ from pathlib import Path
 from loscar_cli.extras import require_package
 from loscar_cli.hosts.config import FleetConfig, read_fleet_config
 from loscar_cli.hosts.file_selection import MAX_LISTED_OMISSIONS
-from loscar_cli.hosts.fleet import Fleet
+from loscar_cli.hosts.fleet_files import FleetFiles
 from loscar_cli.hosts.fleet_record import FLEET_FILE, FleetRecord, has_checkpoint
 from loscar_cli.hosts.host_files import claim_host
 from loscar_cli.hosts.project_files import ProjectFiles, list_launcher_files
 from loscar_cli.hosts.project_variables import ProjectVariables
-from loscar_cli.hosts.remote.workspace import JobSpec
-from loscar_cli.hosts.remote_host import RemoteHost
-from loscar_cli.hosts.shared_launch import SharedLaunch
-from loscar_cli.hosts.wheels import WHEEL_PACKAGES, pack_wheel
+from loscar_cli.hosts.remote.messages import JobSpec
+from loscar_cli.hosts.ssh_machine import SshMachine
+from loscar_cli.hosts.wheels import pack_wheel
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.launch.run_history import SelectedRun, find_changed_files
 from loscar_cli.launch.worker_names import find_machine
@@ -118,9 +117,9 @@ class FleetPlan:
         _require_programs("ssh", "rsync")
         require_package("pip", "worker", "--hosts")
 
-    def make_fleet(
+    def make_machines(
         self, selected: SelectedRun, server_arguments: list[str], *, port: int = 0, dashboard: str = ""
-    ) -> Fleet:
+    ) -> tuple[FleetFiles, dict[str, SshMachine]]:
         """Pack the wheels, record the hosts, say what is not copied, and return the hosts that this command follows.
 
         Args:
@@ -135,7 +134,7 @@ class FleetPlan:
         project_id = re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}"
         record = FleetRecord.read(run_dir) or FleetRecord(self._config, project_id, self.main_host)
         record.config, record.main_host = self._config, self.main_host
-        launch = SharedLaunch(
+        fleet = FleetFiles(
             record=record,
             files=self._files,
             used_files=UsedFiles(Path.cwd(), run_dir.absolute()),
@@ -144,7 +143,6 @@ class FleetPlan:
             run_dir=run_dir,
             is_new_run=selected.is_new,
             is_untrained=not (has_checkpoint(run_dir) or selected.is_running),
-            attaches=selected.is_running,
             changed_files=find_changed_files(run_dir) if selected.is_running else None,
             server_port=port,
             dashboard=dashboard,
@@ -161,15 +159,14 @@ class FleetPlan:
                 "see `loscar status` and `loscar logs`, or name only the hosts that the run lacks"
             )
 
-        loscar_wheel = pack_wheel("loscar", WHEEL_PACKAGES, launch.wheel_dir)
-        wheels = [loscar_wheel.name, pack_wheel("pip", ["pip"], launch.wheel_dir).name]
-        hosts = [RemoteHost(name, self._make_spec(name, run_dir, wheels, server_arguments), launch) for name in names]
+        wheels = [pack_wheel(name, fleet.wheel_dir).name for name in ("loscar", "pip")]
+        specs = {name: self._make_spec(name, run_dir, wheels, server_arguments) for name in names}
         if not selected.is_running:  # The status must not show the hosts of an earlier launch.
             (run_dir / FLEET_FILE).unlink(missing_ok=True)
         record.write(run_dir)
         if not selected.is_running or not dashboard:
             self._announce_files(names)
-        return Fleet(launch, hosts)
+        return fleet, {name: SshMachine(name, spec, fleet) for name, spec in specs.items()}
 
     def _make_spec(self, name: str, run_dir: Path, wheels: list[str], server_arguments: list[str]) -> JobSpec:
         args, host, is_main = self._args, self._config.hosts[name], name == self.main_host

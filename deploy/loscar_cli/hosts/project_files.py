@@ -16,13 +16,7 @@ from pathlib import Path
 from loscar_cli.hosts.file_selection import FileSelection, is_directory, to_project_path
 from loscar_cli.hosts.fleet_record import FLEET_FILE
 from loscar_cli.hosts.project_variables import select_passable
-from loscar_cli.hosts.remote.workspace import (
-    FileStamp,
-    is_same_version,
-    is_tool_file,
-    list_files,
-    read_stamp,
-)
+from loscar_cli.hosts.remote.workspace import FileStamp, is_same_version, is_tool_file, list_files
 from loscar_cli.launch.failure_cause import append_cause
 
 
@@ -116,7 +110,8 @@ def _check_replaceable(target: Path, known: FileStamp | None, launched_ns: int) 
     if is_directory(target):
         raise OSError("it is a directory here")
     # Unlike the modification time, this time also changes if the user moves or copies an old file here.
-    if target.lstat().st_ctime_ns >= launched_ns and not is_same_version(read_stamp(target), known):
+    status = target.lstat()
+    if status.st_ctime_ns >= launched_ns and not is_same_version([status.st_size, status.st_mtime_ns], known):
         raise OSError("you have changed it since the launch")
 
 

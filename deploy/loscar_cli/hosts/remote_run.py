@@ -7,12 +7,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from loscar_cli.hosts.fleet_record import FleetRecord
-from loscar_cli.hosts.remote.workspace import HostError
+from loscar_cli.hosts.remote.messages import DescribeRun, Inventory, Open
+from loscar_cli.hosts.remote.workspace import FORWARDING_HINT, HostError
 from loscar_cli.launch.run_history import find_latest_run
-from loscar_core.errors import ConnectError, LoscarError, RunFinishedError
+from loscar_core.errors import ConnectError, RunFinishedError
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.address import LAUNCH_DIR, parse_servers
@@ -28,28 +29,26 @@ class RemoteRun(NamedTuple):
     record: FleetRecord
 
     @asynccontextmanager
-    async def connect(self, name: str) -> AsyncIterator[tuple[SshSession, dict[str, Any]]]:
-        """Yield a session with a host, and the result of `Agent.open`. Raises ConnectError."""
+    async def connect(self, name: str) -> AsyncIterator[tuple[SshSession, Inventory]]:
+        """Yield a session with a host, and what its workspace has. Raises ConnectError."""
         from loscar_cli.hosts.ssh import open_session
 
         try:
             async with open_session(self.record.config.hosts[name]) as session:
-                yield session, await session.call("open", directory=self.record.find_workspace(name))
+                yield session, await session.call(Open(self.record.find_workspace(name)))
         except HostError as error:
             raise ConnectError(f"{name}: {error.args[0]}").with_hint(error.args[1]) from None
 
     async def fetch_launch_options(self) -> list[str] | None:
         """Return the options of `loscar launch` on the main host, or None if it has no job. Raises ConnectError."""
-        async with self.connect(str(self.record.main_host)) as (_, facts):
-            job = facts["job"]
-        if job is None or Path(job["run_dir"]).name != self.run_dir.name:
-            return None
-        return list(takewhile("--".__ne__, job["arguments"]))
+        async with self.connect(str(self.record.main_host)) as (_, found):
+            is_own = found.job is not None and Path(found.job.run_dir).name == self.run_dir.name
+            return list(takewhile("--".__ne__, found.job.arguments)) if found.job and is_own else None
 
     async def fetch_last_status(self) -> RunStatus:
         """Return the last status of a run that has finished on its main host. Raises ConnectError."""
         async with self.connect(str(self.record.main_host)) as (session, _):
-            return from_json((await session.call("describe_run", name=self.run_dir.name))["last_status"])
+            return from_json((await session.call(DescribeRun(self.run_dir.name))).last_status)
 
 
 def find_run_with_hosts(output: Path = LAUNCH_DIR, name: str | None = None) -> RemoteRun | None:
@@ -78,18 +77,18 @@ async def reach_servers(given: str | None) -> AsyncIterator[list[str]]:
     if remote is None:
         yield list(parse_servers(given))
         return
-    async with remote.connect(str(remote.record.main_host)) as (session, _):
-        run = await session.call("describe_run", name=remote.run_dir.name)
-        if run["addresses"] is None:
-            raise _explain_missing_server(f"{remote.run_dir.name} on {remote.record.main_host}", run)
-        async with session.forwarding_server(run["addresses"]["local"], port=0) as url:
-            yield list(parse_servers(url))
-
-
-def _explain_missing_server(subject: str, run: dict[str, Any]) -> LoscarError:
-    if run["is_job_alive"]:
-        return ConnectError(f"{subject} is starting or ending").with_hint("try again, or see `loscar logs`")
-    if not run["is_finished"]:
-        hint = "see `loscar logs` for the reason, and repeat the launch command to continue it or to fetch its files"
-        return ConnectError(f"{subject} has stopped before its end").with_hint(hint)
-    return RunFinishedError(f"{subject} has finished").with_hint("repeat the launch command to fetch its files")
+    subject = f"{remote.run_dir.name} on {remote.record.main_host}"
+    async with remote.connect(str(remote.record.main_host)) as (session, found):
+        run = await session.call(DescribeRun(remote.run_dir.name))
+        if run.addresses is not None:
+            if not await session.can_reach(run.addresses["dashboard"]):
+                raise HostError("SSH cannot forward a connection to the server", FORWARDING_HINT)
+            async with session.forwarding_server(run.addresses["local"], port=0) as url:
+                yield list(parse_servers(url))
+        elif found.is_job_alive:
+            raise ConnectError(f"{subject} is starting or ending").with_hint("try again, or see `loscar logs`")
+        elif run.last_status:
+            raise RunFinishedError(f"{subject} has finished").with_hint("repeat the launch command to fetch its files")
+        else:
+            hint = "see `loscar logs` for the reason, and repeat the launch command to continue it or fetch its files"
+            raise ConnectError(f"{subject} has stopped before its end").with_hint(hint)

@@ -17,10 +17,13 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib import resources
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, get_args
+
+import msgspec
 
 from loscar_cli.hosts.config import HostConfig
-from loscar_cli.hosts.remote.workspace import FULL_DISK_HINT, LEASE_S, REPLY_PREFIX, HostError, is_full_disk
+from loscar_cli.hosts.remote.messages import REPLY_PREFIX, Ping, Reply, Request, decode, encode
+from loscar_cli.hosts.remote.workspace import FULL_DISK_HINT, LEASE_S, HostError, is_full_disk
 from loscar_cli.launch.local_server import find_free_port
 from loscar_proto.rpc.join_url import JoinUrl
 
@@ -40,9 +43,9 @@ MAX_REPLY_BYTES = 1 << 30
 AGENT_MODULES = (
     "loscar_proto.formats.version",
     "loscar_proto.migration.workspaces",
-    "loscar_cli.launch.pins",
-    "loscar_cli.launch.virtual_environment",
-    *(f"loscar_cli.hosts.remote.{name}" for name in ("workspace", "installation", "tunnel", "job", "agent")),
+    *(f"loscar_cli.launch.{name}" for name in ("job_state", "pins", "virtual_environment")),
+    *(f"loscar_cli.hosts.remote.{name}" for name in ("workspace", "messages", "installation", "tunnel", "job")),
+    "loscar_cli.hosts.remote.agent",
 )
 """The modules that run on a host. Each imports only the standard library and the modules before it."""
 
@@ -56,6 +59,8 @@ if sys.version_info < (3, 10):
     sys.exit({OLD_PYTHON_STATUS})
 for name, source in json.loads(sys.stdin.readline()):
     module = sys.modules[name] = types.ModuleType(name)
+    package = name.rpartition(".")[0]
+    sys.modules.setdefault(package, types.ModuleType(package))
     exec(compile(source, name, "exec"), vars(module))
 module.serve()
 """
@@ -71,6 +76,8 @@ SSH_REMEDIES = {
     "": "check that the host is running and reachable, and that `ssh {}` works without a prompt",
 }
 """OpenSSH has one exit status for all errors, so a phrase of its message selects the advice, and nothing else."""
+
+OnFile = Callable[[int], None] | None
 
 
 class SessionEndedError(HostError):
@@ -94,23 +101,24 @@ class SshSession:
         self._errors = errors
         self._scratch = scratch
 
-    def send(self, message: object) -> None:
-        """Write a line of JSON to the agent. If the session has ended, the next call reports that."""
+    def send(self, line: str) -> None:
+        """Write a line to the agent. If the session has ended, the next call reports that."""
         assert self._process.stdin is not None
         with suppress(OSError, RuntimeError):
-            self._process.stdin.write(json.dumps(message).encode() + b"\n")
+            self._process.stdin.write(f"{line}\n".encode())
 
-    async def call(self, method: str, **arguments: object) -> Any:
-        """Call a method of `Agent`, and return its result. Raises HostError or SessionEndedError."""
+    async def call(self, request: Request[Reply]) -> Reply:
+        """Send a request to the agent, and return its reply. Raises HostError or SessionEndedError."""
         assert self._process.stdout is not None
-        self.send([method, arguments])
+        self.send(encode([type(request).__name__, request]))
         while (line := await self._process.stdout.readline()).endswith(b"\n"):
             # The login shell's start-up files may print text of their own.
             if text := line.partition(REPLY_PREFIX.encode())[2]:
-                result, error = json.loads(text)
+                reply, error = decode(text)
                 if error:
                     raise HostError(*error)
-                return result
+                (reply_type,) = get_args(request.__orig_bases__[0])  # type: ignore[attr-defined]
+                return msgspec.convert(reply, reply_type)  # type: ignore[no-any-return]
         raise self._explain_exit(await self._process.wait())
 
     def _explain_exit(self, status: int) -> HostError:
@@ -120,6 +128,10 @@ class SshSession:
             return HostError(cause, "install Python 3.10 or newer there, or give its path as `python` in a hosts file")
         remedy = next(remedy for phrase, remedy in SSH_REMEDIES.items() if phrase in messages)
         return SessionEndedError(cause, remedy.format(self._host.ssh))
+
+    def _make_command(self, *options: str) -> list[str]:
+        """Return the command for a further channel of this connection."""
+        return ["ssh", *OPTIONS, *options, "-oControlMaster=no", "-S", self._control_path, "--", self._host.ssh]
 
     @asynccontextmanager
     async def _forwarding(self, *request: str) -> AsyncIterator[str | None]:
@@ -140,9 +152,15 @@ class SshSession:
         """Let the address `local` of this machine lead to `remote` on the host. Both are HOST:PORT."""
         async with self._forwarding("-L", f"{local}:{remote}") as reply:
             if reply is None:
-                await self.call("ping")  # A lost connection is no fault of the port.
+                await self.call(Ping())  # A lost connection is no fault of the port.
                 raise HostError(f"SSH cannot listen on {local}", "stop the program that uses this port")
             yield
+
+    async def can_reach(self, remote: str) -> bool:
+        """Return whether SSH can connect to HOST:PORT on the host. A forwarding is granted even if sshd forbids it."""
+        is_reached = await _read_output(*self._make_command("-W", remote))
+        await self.call(Ping())  # A lost connection is no fault of sshd.
+        return is_reached is not None
 
     @asynccontextmanager
     async def forwarding_server(self, url: str, port: int) -> AsyncIterator[str]:
@@ -151,29 +169,26 @@ class SshSession:
         async with self.forwarding_to_host(local, remote):
             yield url.replace(remote, local, 1)
 
-    async def upload(self, source: Path, paths: Iterable[Path], target: str, on_file: Callable[[int], None]) -> None:
+    async def upload(self, source: Path, paths: Iterable[str], target: Path, on_file: OnFile = None) -> None:
         """Copy the changed `paths` in `source` to the host's directory `target`, and pass each size to `on_file`."""
         existing = (path for path in paths if os.path.lexists(source / path))  # The script may be running here.
         if error := await self._rsync(target, [f"{source.absolute()}/", "host:."], existing, on_file):
             hint = "check the files' permissions, and that the host's login shell prints nothing when it runs a command"
             raise HostError(f"the project cannot be copied: {error}", FULL_DISK_HINT if is_full_disk(error) else hint)
 
-    async def download(self, source: str, paths: Iterable[Path], target: Path, on_file: Callable[[int], None]) -> None:
+    async def download(self, source: Path, paths: Iterable[str], target: Path, on_file: OnFile = None) -> None:
         """Copy `paths` from the host's directory `source` into `target`, and pass each size to `on_file`."""
         if error := await self._rsync(source, ["--safe-links", "host:.", f"{target.absolute()}/"], paths, on_file):
             hint = f"free disk space here, or move files out of {source} on the host, and repeat the command"
             raise HostError(f"its results cannot be fetched: {error}", hint)
 
-    async def _rsync(
-        self, directory: str, arguments: Sequence[str], paths: Iterable[Path], on_file: Callable[[int], None]
-    ) -> str:
+    async def _rsync(self, directory: Path, arguments: Sequence[str], paths: Iterable[str], on_file: OnFile) -> str:
         """Run rsync, and return its error or an empty string. Raises SessionEndedError."""
         # The versions of rsync disagree on quotes, and none accepts an SSH URL. So a script is the remote shell. It
         # drops the name of the host and of the program, and starts rsync in the directory.
-        shell = ["ssh", *OPTIONS, "-oControlMaster=no", "-S", self._control_path, "--", self._host.ssh]
-        program = shlex.join(["sh", "-c", 'cd "$0" && exec rsync "$@"', directory])
+        program = shlex.join(["sh", "-c", 'cd "$0" && exec rsync "$@"', str(directory)])
         script = self._scratch / "remote-shell"
-        script.write_bytes(os.fsencode(f'shift 2\nexec {shlex.join([*shell, program])} "$@"\n'))
+        script.write_bytes(os.fsencode(f'shift 2\nexec {shlex.join([*self._make_command(), program])} "$@"\n'))
         command = ["rsync", f"--rsh=sh {script}", f"--timeout={LEASE_S}"]
         command += ["--links", "--times", "--perms", "--chmod=Du+w", "--compress", "--force"]
         command.append("--partial-dir=.loscar-partial")  # A new session continues an interrupted file.
@@ -181,18 +196,18 @@ class SshSession:
         command += ["--from0", "--files-from=-", "--out-format=%i %l", "--progress", *arguments]
 
         with tempfile.TemporaryFile() as listing, tempfile.TemporaryFile() as errors:
-            listing.writelines(b"./" + bytes(path) + b"\0" for path in sorted(paths))
+            listing.writelines(b"./" + os.fsencode(path) + b"\0" for path in sorted(paths))
             listing.seek(0)
             async with _running(command, stdin=listing, stderr=errors) as process:
                 assert process.stdout is not None
                 async for line in process.stdout:
-                    if transfer := re.match(rb"[<>]f\S* +(\d+)", line):
+                    if on_file and (transfer := re.match(rb"[<>]f\S* +(\d+)", line)):
                         on_file(int(transfer[1]))
                 if await process.wait() == 0:
                     return ""
             messages = _read_text(errors)
 
-        await self.call("ping")  # A lost connection is no error of rsync.
+        await self.call(Ping())  # A lost connection is no error of rsync.
         return " ".join(messages.splitlines()[:3]) or "rsync has failed"
 
 
@@ -218,8 +233,8 @@ async def open_session(host: HostConfig) -> AsyncIterator[SshSession]:
         remote_command = shlex.join([re.sub("^~/", "./", host.python), "-c", BOOTSTRAP])
         async with _running(["ssh", *options, "--", host.ssh, remote_command], stdin=PIPE, stderr=errors) as process:
             session = SshSession(host, settings.get("hostname", ""), control_path, process, errors, Path(scratch))
-            session.send(LOADER)
-            session.send([(name, _read_source(name)) for name in AGENT_MODULES])
+            session.send(json.dumps(LOADER))
+            session.send(json.dumps([(name, _read_source(name)) for name in AGENT_MODULES]))
             keepalive = asyncio.create_task(_keep_alive(session))
             try:
                 yield session
@@ -231,7 +246,7 @@ async def _keep_alive(session: SshSession) -> None:
     """Keep the agent from exiting while it gets no calls, as during a long copy."""
     while True:
         await asyncio.sleep(KEEPALIVE_INTERVAL_S)
-        session.send(None)
+        session.send("")
 
 
 def _read_source(module: str) -> str:

@@ -6,27 +6,20 @@ import asyncio
 import logging
 import os
 import re
+import shlex
 import shutil
 import textwrap
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from loscar_cli.hosts.busy_hosts import FoundJob, check_replaceable
-from loscar_cli.hosts.fleet_record import has_checkpoint
+from loscar_cli.hosts.fleet_files import FleetFiles
+from loscar_cli.hosts.fleet_record import FleetRecord, has_checkpoint
 from loscar_cli.hosts.project_files import adopt_results
-from loscar_cli.hosts.remote.workspace import (
-    FileStamp,
-    HostError,
-    JobSpec,
-    Workspace,
-    find_unused_directory,
-    list_files,
-    read_stamp,
-)
-from loscar_cli.hosts.shared_launch import SharedLaunch
+from loscar_cli.hosts.remote import messages
+from loscar_cli.hosts.remote.workspace import HostError, Workspace, find_unused_directory, list_files, read_stamps
 from loscar_cli.hosts.ssh import SshSession
+from loscar_cli.hosts.sync_plan import Stamps, plan_sync, record_results
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.reader import HOSTS_DIR
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX
@@ -56,166 +49,167 @@ HANDED_OVER_FILE = re.compile(rf"config\.toml|metrics\.jsonl|logs/server\.log|st
 class Transfers:
     """The file transfers of one SSH session with the host `name`. All methods may raise HostError."""
 
-    def __init__(self, name: str, launch: SharedLaunch, session: SshSession, workspace: Workspace) -> None:
+    def __init__(self, name: str, fleet: FleetFiles, session: SshSession, workspace: Workspace) -> None:
         self._name = name
-        self._launch = launch
+        self._fleet = fleet
         self._session = session
         self._workspace = workspace
+        self._run_name = fleet.run_dir.name
 
-    async def prepare_workspace(self, spec: JobSpec) -> list[str]:
-        """Make room for the project of a new job, and return the names of the wheels that the host has.
+    async def start_job(self, spec: messages.JobSpec, on_progress: Callable[[str], None]) -> None:
+        """Start a new job, and copy the project and the wheels that it waits for.
 
         Raises:
-            HostError: If another run needs the host, or the job should continue a run whose checkpoint the host no
-                longer has.
+            HostError: If another run needs the host, the project has changed since the run's start, or the job should
+                continue a run whose checkpoint the host no longer has.
         """
-        launch = self._launch
-        await self._remove_earlier_job(spec)
-        facts = await self._session.call("describe_files")
-        if facts["has_results"]:  # The copy would replace what the script of an abandoned run has written.
-            await self.fetch_results(facts["last_launch"]["launched_ns"])
-            facts = await self._session.call("describe_files")
-        if launch.is_new_run and facts["last_launch"]["launched_ns"] != spec.launched_ns:
-            # The user may have deleted this machine's history, so that a name is used again.
-            if kept_dir := await self._session.call("free_run_name", name=launch.run_dir.name):
-                announce(f"{self._name}: an earlier run had the same name, and is now in {kept_dir} there")
-        elif spec.is_main and launch.record.has_checkpoint:
-            run = await self._session.call("describe_run", name=launch.run_dir.name)
-            if not _has_checkpoint(run["files"]):
-                raise HostError("it no longer has the run's checkpoint", "start a new run with another --run-name")
-        elif spec.is_main:
-            await self._hand_over_run()
+        fleet, session = self._fleet, self._session
+        if fleet.changed_files is not None:
+            remedy = "undo that, or pause the run and continue it with --run-name, which updates all hosts"
+            raise HostError(f"it would train with other files than the run, because {fleet.changed_files}", remedy)
+        found = await session.call(messages.Open(str(self._workspace.root)))
+        await self._remove_earlier_job(found, spec)
 
-        await self._make_room(spec, facts)
-        return list(facts["wheels"])
+        selected = set(map(str, fleet.files.copied))
+        manifest, there = await session.call(messages.ListProject(sorted(selected)))
+        if manifest.baseline is not None:  # The copy would replace what the script of an abandoned run has written.
+            await self.fetch_results(found.last_launched_ns)
+            manifest, there = await session.call(messages.ListProject(sorted(selected)))
+        await self._prepare_run(found, spec)
+
+        here = await asyncio.to_thread(read_stamps, selected | manifest.originals.keys())
+        is_new_run = fleet.is_untrained or found.last_run_dir != spec.run_dir
+        plan = plan_sync(manifest, here, there, selected, is_new_run=is_new_run)
+        if kept_dir := await session.call(messages.Rearrange(plan.manifest, plan.move_aside, plan.delete)):
+            announce(f"{self._name}: files that only this host has were in the way, and are now in {kept_dir} there")
+        await session.call(messages.StartJob(spec))
+
+        copied = _Tally(on_progress)
+        await session.upload(Path(), plan.copy, self._workspace.project, copied.add)
+        fleet.log_notice(self._name, f"copied {copied}")
+        if (wheels := {spec.loscar_wheel, spec.pip_wheel}) != set(found.wheels):
+            await session.upload(fleet.wheel_dir, wheels, self._workspace.wheels)
+
+    async def _remove_earlier_job(self, found: messages.Inventory, spec: messages.JobSpec) -> None:
+        """End the host's job unless another run needs it. The output of another run's job stays on the host."""
+        job, name = found.job, Path(found.last_run_dir).name
+        # A name is used again if the user has deleted this machine's history. A command attaches to the main job of
+        # its own run, so any main job that it would replace is of such a namesake.
+        is_namesake = self._fleet.is_new_run or (job is not None and job.is_main)
+        if job is None or job.launched_ns == spec.launched_ns or (name == self._run_name and not is_namesake):
+            await self._session.call(messages.RemoveJob())
+            return
+
+        record = None if name == self._run_name else FleetRecord.read(self._fleet.run_dir.with_name(name))
+        is_unfetched = record is not None and record.is_active
+        is_alive = found.is_job_alive
+        cause = f"run {name} is still going on there" if is_alive else f"the files of run {name} are not fetched yet"
+        fix = f"give that run's command with --run-name {name} to fetch its files, or to pause it with Ctrl+C"
+        # No command can attach to a run whose server or record is gone, so the user needs a way without one.
+        unlink = shlex.join(["unlink", str(self._workspace.lease)])
+        release = shlex.join(["ssh", self._fleet.record.config.hosts[self._name].ssh, unlink])
+        if is_unfetched and job.is_main:
+            raise HostError(cause, f"choose another host, or {fix}")
+        if is_unfetched and found.has_lease:
+            raise HostError(cause, f"{fix}. If its main host is gone, take this host out of it with `{release}`")
+        if is_alive and found.has_lease:
+            raise HostError(cause, f"wait until it ends, or stop it there with `{release}`, which keeps its files")
+        kept_dir = await self._session.call(messages.RemoveJob(keeps_files=True))
+        announce(f"{self._name}: the last output of run {name} is now in {kept_dir} there")
+
+    async def _prepare_run(self, found: messages.Inventory, spec: messages.JobSpec) -> None:
+        """Make room for a new run's directory, or see to it that a main host has the run's checkpoint."""
+        if self._fleet.is_new_run and found.last_launched_ns != spec.launched_ns:
+            if kept_dir := await self._session.call(messages.FreeRunName(self._run_name)):
+                announce(f"{self._name}: an earlier run had the same name, and is now in {kept_dir} there")
+        elif spec.is_main and not _has_checkpoint((await self._describe_run()).paths):
+            if self._fleet.record.has_checkpoint:
+                raise HostError("it no longer has the run's checkpoint", "start a new run with another --run-name")
+            if has_checkpoint(self._fleet.run_dir):
+                await self._hand_over_run()
+
+    async def _describe_run(self) -> messages.RunFiles:
+        return await self._session.call(messages.DescribeRun(self._run_name))
 
     async def _hand_over_run(self) -> None:
         """Give the host the files from which its server continues, if this machine has had the run's server so far."""
         from loscar_server.checkpoint import load_newest_checkpoint
 
-        run_dir = self._launch.run_dir
-        paths = list(list_files(run_dir))
-        run = await self._session.call("describe_run", name=run_dir.name)
-        if _has_checkpoint(run["files"]) or not has_checkpoint(run_dir):
-            return
+        run_dir = self._fleet.run_dir
         checkpoint = await asyncio.to_thread(load_newest_checkpoint, run_dir / CHECKPOINTS_DIR)
         assert checkpoint is not None
         file = run_dir / CHECKPOINTS_DIR / checkpoint.path.name
         if file != checkpoint.path:  # The server has rescued it from a full disk.
             await asyncio.to_thread(shutil.move, checkpoint.path, file)
-        others = [Path(run_dir.name, path) for path in filter(HANDED_OVER_FILE.fullmatch, paths)]
+        others = [f"{run_dir.name}/{path}" for path in filter(HANDED_OVER_FILE.fullmatch, list_files(run_dir))]
 
         # The checkpoint comes last, so that the next command repeats an interrupted transfer.
-        for part in (others, [file.relative_to(run_dir.parent)]):
-            await self._session.upload(run_dir.parent, part, str(self._workspace.runs), lambda _: None)
+        for part in (others, [str(file.relative_to(run_dir.parent))]):
+            await self._session.upload(run_dir.parent, part, self._workspace.runs)
         announce(f"{self._name}: it has the checkpoint of {run_dir.name} from now on")
 
-    async def _remove_earlier_job(self, spec: JobSpec) -> None:
-        """End the host's job unless another run needs it. The output of another run's job stays on the host."""
-        fields = await self._session.call("describe_job")
-        if fields is None or (job := FoundJob(**fields)).belongs_to(self._launch, spec):
-            await self._session.call("remove_job")
-            return
-        check_replaceable(job, self._name, self._launch)
-        kept_dir = await self._session.call("remove_job", keeps_files=True)
-        announce(f"{self._name}: the last output of run {job.run_name} is now in {kept_dir} there")
-
-    async def _make_room(self, spec: JobSpec, facts: dict[str, Any]) -> None:
-        launch = self._launch
-        # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old
-        # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
-        is_new_run = launch.is_untrained or facts["last_launch"]["run_dir"] != spec.run_dir
-        changed = (path for path, stamp in facts["originals"].items() if read_stamp(Path(path)) != stamp)
-        outdated = [path for path in changed if Path(path) not in launch.files.copied] if is_new_run else []
-        directories = [str(path) for path in launch.files.copied if path.is_dir() and not path.is_symlink()]
-        files = _read_stamps(set(map(str, launch.files.copied)).difference(directories))
-        if kept_dir := await self._session.call("make_room", outdated=outdated, files=files, directories=directories):
-            announce(f"{self._name}: files that only this host has were in the way, and are now in {kept_dir} there")
-
-    async def copy_project(self, on_progress: Callable[[str], None]) -> None:
-        """Copy the project's files that have changed, and pass a description of the total to `on_progress`."""
-        copied = _Tally(on_progress)
-        await self._session.upload(Path(), self._launch.files.copied, str(self._workspace.project), copied.add)
-        self._launch.log_notice(self._name, f"copied {copied}")
-
-    async def copy_wheels(self, spec: JobSpec, present: Iterable[str]) -> None:
-        """Copy the wheels that the job installs, unless these are exactly the `present` ones."""
-        wheels = {spec.loscar_wheel, spec.pip_wheel}
-        if wheels != set(present):
-            await self._session.upload(
-                self._launch.wheel_dir, map(Path, wheels), str(self._workspace.wheels), lambda _: None
-            )
-
     async def fetch_results(self, launched_ns: int) -> None:
-        """Copy the files that the script has written into the project. Its launch began at `launched_ns`."""
-        launch = self._launch
-        if results := await self._session.call("list_results"):
-            fetched = _Tally(lambda _: None)
-            download = launch.run_dir.parent / ".loscar-downloads" / self._name
-            download.mkdir(parents=True, exist_ok=True)
-            await self._session.download(str(self._workspace.project), map(Path, results), download, fetched.add)
-            names = ", ".join(sorted({Path(path).parts[0] for path in results}))
-            announce(f"{self._name}: fetched {fetched} into the project: {textwrap.shorten(names, MAX_NAMES_LENGTH)}")
+        """Copy the results of a launch that began at `launched_ns` into the project, and update the manifest."""
+        manifest, there = await self._session.call(messages.ListProject([]))
+        results = plan_sync(manifest, {}, there, set(), is_new_run=False).fetch
+        conflicts = await self._adopt(results, manifest.baseline or {}, launched_ns) if results else ()
+        here = await asyncio.to_thread(read_stamps, there)
+        adopted = set(results).difference(conflicts)
+        await self._session.call(messages.Rearrange(record_results(manifest, here, there, adopted)))
 
-            backup_dir = find_unused_directory(launch.run_dir, DISPLACED_PREFIX)
-            conflicts = await asyncio.to_thread(
-                adopt_results, download, results, launched_ns, backup_dir / "local", launch.protected
-            )
-            if backup_dir.exists():
-                announce(f"The earlier versions of the replaced files are in {backup_dir / 'local'}.")
-            if conflicts:
-                backup_dir.mkdir(parents=True, exist_ok=True)
-                kept_dir = download.replace(backup_dir / f"from-{self._name}")
-                for path, reason in conflicts.items():
-                    text = "%s: %s was not replaced (%s). The script's version is %s"
-                    log.warning(text, self._name, path, reason, kept_dir / path)
-            await self._session.call(
-                "record_originals", stamps=_read_stamps(results.keys() - conflicts), are_copies=True
-            )
-        await self._session.call("forget_results")
+    async def _adopt(self, results: list[str], baseline: Stamps, launched_ns: int) -> Iterable[str]:
+        """Download the results, and return those that could not be put into the project."""
+        fleet, fetched = self._fleet, _Tally(lambda _: None)
+        download = fleet.run_dir.parent / ".loscar-downloads" / self._name
+        download.mkdir(parents=True, exist_ok=True)
+        await self._session.download(self._workspace.project, results, download, fetched.add)
+        names = ", ".join(sorted({path.partition("/")[0] for path in results}))
+        announce(f"{self._name}: fetched {fetched} into the project: {textwrap.shorten(names, MAX_NAMES_LENGTH)}")
 
-    async def fetch_run(self, spec: JobSpec) -> None:
+        backup_dir = find_unused_directory(fleet.run_dir, DISPLACED_PREFIX)
+        conflicts = await asyncio.to_thread(
+            adopt_results, download, baseline, launched_ns, backup_dir / "local", fleet.protected
+        )
+        if backup_dir.exists():
+            announce(f"The earlier versions of the replaced files are in {backup_dir / 'local'}.")
+        if conflicts:
+            backup_dir.mkdir(parents=True, exist_ok=True)
+            kept_dir = download.replace(backup_dir / f"from-{self._name}")
+            for path, reason in conflicts.items():
+                text = "%s: %s was not replaced (%s). The script's version is %s"
+                log.warning(text, self._name, path, reason, kept_dir / path)
+        return conflicts
+
+    async def fetch_run(self) -> None:
         """Copy the model, the report, the logs and the backups of a main host's run into the run's directory here."""
-        run_dir = self._launch.run_dir
-        run = await self._session.call("describe_run", name=run_dir.name)
-        if paths := [Path(path) for path in run["files"] if RUN_FILE.fullmatch(path)]:
-            await self._session.download(str(self._workspace.runs / run_dir.name), paths, run_dir, lambda _: None)
+        run_dir, run = self._fleet.run_dir, await self._describe_run()
+        if paths := list(filter(RUN_FILE.fullmatch, run.paths)):
+            await self._session.download(self._workspace.runs / run_dir.name, paths, run_dir)
 
         # Until the script has reached its end, the same command must return to this run, and needs its checkpoint.
-        is_pending = SCRIPT_PENDING_FILE in run["files"]
         (run_dir / SCRIPT_PENDING_FILE).unlink(missing_ok=True)
-        if is_pending:
+        if SCRIPT_PENDING_FILE in run.paths:
             (run_dir / SCRIPT_PENDING_FILE).touch()
-        self._launch.record.has_checkpoint = _has_checkpoint(run["files"])
-        self._launch.record_main_job(is_active=False)
-        if run["is_finished"] and not is_pending:
-            await self._clean_up_run(run["files"], spec)
+        self._fleet.record.has_checkpoint = _has_checkpoint(run.paths)
 
-    async def _clean_up_run(self, paths: list[str], spec: JobSpec) -> None:
+    async def clean_up_run(self, spec: messages.JobSpec) -> None:
         """Delete those files of a finished run on the host that have arrived here, or that its model replaces."""
-        run_dir = self._launch.run_dir
-        unneeded = {path for path in paths if RUN_FILE.fullmatch(path) and os.path.lexists(run_dir / path)}
+        run_dir, run = self._fleet.run_dir, await self._describe_run()
+        if not run.last_status or SCRIPT_PENDING_FILE in run.paths:
+            return
+        unneeded = {path for path in run.paths if RUN_FILE.fullmatch(path) and os.path.lexists(run_dir / path)}
         if "model.safetensors" in unneeded:
-            unneeded.update(filter(WORKING_FILE.fullmatch, paths))
+            unneeded.update(filter(WORKING_FILE.fullmatch, run.paths))
         if any(argument.startswith("--keep-checkpoints=") for argument in spec.arguments):
             unneeded = {path for path in unneeded if not _has_checkpoint([path])}
 
-        await self._session.call("remove_run_files", name=run_dir.name, paths=sorted(unneeded))
-        if names := sorted({Path(path).parts[0] for path in paths if path not in unneeded}):
+        await self._session.call(messages.RemoveRunFiles(run_dir.name, sorted(unneeded)))
+        if names := sorted({Path(path).parts[0] for path in run.paths if path not in unneeded}):
             announce(f"{self._name} keeps {format_names(names)} in {self._workspace.runs / run_dir.name} there.")
-
-    async def record_namesakes(self) -> None:
-        """Tell the host which of its new files have a namesake on this machine, without being copies of it."""
-        namesakes = _read_stamps(await self._session.call("list_new_files"))
-        await self._session.call("record_originals", stamps=namesakes, are_copies=False)
 
 
 def _has_checkpoint(paths: Iterable[str]) -> bool:
     return any(path.startswith(f"{CHECKPOINTS_DIR}/state-") for path in paths)
-
-
-def _read_stamps(paths: Iterable[str | Path]) -> dict[str, FileStamp]:
-    return {str(path): stamp for path in paths if (stamp := read_stamp(Path(path)))}
 
 
 @dataclass

@@ -10,7 +10,6 @@ import hashlib
 import re
 import zipfile
 from base64 import urlsafe_b64encode
-from collections.abc import Sequence
 from importlib import metadata, util
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from loscar_core.system.atomic_files import open_atomic
 WHEEL_PACKAGES = "loscar", "loscar_cli", "loscar_core", "loscar_lab", "loscar_proto", "loscar_server"
 
 
-def pack_wheel(name: str, packages: Sequence[str], directory: Path) -> Path:
+def pack_wheel(name: str, directory: Path) -> Path:
     """Return a wheel of an installed distribution in pure Python. It is written to `directory` unless it is there.
 
     The wheel's version ends with a hash of its contents, so that pip replaces any other state of the code.
@@ -27,7 +26,7 @@ def pack_wheel(name: str, packages: Sequence[str], directory: Path) -> Path:
     # Collect the modules and the metadata.
     distribution = metadata.distribution(name)
     files: dict[str, bytes] = {}
-    for package in packages:
+    for package in WHEEL_PACKAGES if name == "loscar" else [name]:
         spec = util.find_spec(package)
         assert spec is not None
         root = Path(str(spec.origin)).parent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -111,26 +111,34 @@ class RunMonitor:
         """Print the summary of the run if it has finished."""
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self.refresh(), FINAL_REFRESH_TIMEOUT_S if self.is_finished else None)
+        self.announce_summary()
+
+    def announce_summary(self) -> None:
         if self.is_finished and not self._has_summarized:
             self._has_summarized = True
             # A host may still fail after the run's end, so the launcher adds the hosts' lines when it exits.
             self._announce(*list_summary_lines(replace(self.status, hosts=())))
 
-    async def poll(self) -> None:
-        """Refresh the status until this task is cancelled."""
+    async def poll(self, on_status: Callable[[RunStatus], object]) -> None:
+        """Refresh the status, and pass each answer on, until this task is cancelled."""
         while True:
             await asyncio.sleep(max(POLL_INTERVAL_S, len(self.status.members) / MAX_MEMBERS_PER_SECOND))
+            previous = self.status
             await self.refresh()
+            if self.status is not previous:
+                on_status(self.status)
 
 
 @asynccontextmanager
-async def monitor_run(server: str, security: ClientSecurity, connect_timeout_s: float) -> AsyncIterator[RunMonitor]:
-    """Wait for a server, and print its run's progress during the block.
+async def monitor_run(
+    server: str, security: ClientSecurity, timeout_s: float, on_status: Callable[[RunStatus], object] = lambda _: None
+) -> AsyncIterator[RunMonitor]:
+    """Wait for a server, and print its run's progress during the block. `on_status` gets each further status.
 
     Raises:
-        LoscarError: If the server refuses this client, or does not answer within `connect_timeout_s`.
+        LoscarError: If the server refuses this client, or does not answer within `timeout_s`.
     """
-    retries = RetryPolicy(connect_timeout_s, connect_timeout_s)
+    retries = RetryPolicy(timeout_s, timeout_s)
     async with AdminClient(server, security) as client:
         while True:
             try:
@@ -141,7 +149,7 @@ async def monitor_run(server: str, security: ClientSecurity, connect_timeout_s: 
                     raise
                 await client.close()
                 await asyncio.sleep(retries.on_failure(error, server))
-        polling = asyncio.create_task(monitor.poll(), name="status")
+        polling = asyncio.create_task(monitor.poll(on_status), name="status")
         try:
             yield monitor
         finally:

@@ -17,7 +17,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -42,6 +42,7 @@ from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
 from loscar_core.project import script_report
 from loscar_core.project.earlier_files import keep_earlier_files, remove_state_directory
+from loscar_core.project.script_report import FailureRecord, Orders, find_failure, read_reports
 from loscar_core.project.used_files import RECORD_FILE, UsedFiles
 from loscar_core.system.atomic_files import check_writable, explain_write_error
 from loscar_core.system.claims import try_claim
@@ -113,19 +114,24 @@ class _Worker:
     report_dir: Path
     log_file: Path | None
 
-    @property
-    def joined_marker(self) -> Path:
-        return self.report_dir / script_report.JOINED_FILE
+    def has_joined(self) -> bool:
+        return any(report.joined_ns for report in read_reports(self.report_dir))
 
-    def _read_error(self) -> script_report.FailureRecord | None:
+    def is_joining(self) -> bool:
+        return any(report.is_joining for report in read_reports(self.report_dir))
+
+    def is_interrupted(self) -> bool:
+        return any(report.is_interrupted for report in read_reports(self.report_dir))
+
+    def _read_error(self) -> FailureRecord | None:
         """Return the error of LOSCAR that has ended the command, or None if the exit status is the command's own."""
-        return script_report.FailureRecord.read(self.report_dir) if self.process.returncode in (0, 1) else None
+        return find_failure(read_reports(self.report_dir)) if self.process.returncode in (0, 1) else None
 
     def read_exit_status(self) -> int:
         error = self._read_error()
         return to_exit_status(self.process.returncode if error is None else error.exit_code)
 
-    def describe_failure(self) -> script_report.FailureRecord:
+    def describe_failure(self) -> FailureRecord:
         """Return why the command has exited with a status other than 0."""
         status = self.read_exit_status()
         event = f"worker {self.name} exited with status {status}"
@@ -133,11 +139,11 @@ class _Worker:
             return replace(error, message=f"{event}: {error.message}")
         if status - SIGNAL_STATUS_BASE in signal.valid_signals():
             cause = explain_signal(status - SIGNAL_STATUS_BASE)
-            return script_report.FailureRecord(status, f"{event}: {cause}" if cause else event)
+            return FailureRecord(status, f"{event}: {cause}" if cause else event)
         if self.log_file is None:
-            return script_report.FailureRecord(WorkerFailedError.exit_code, event, lacks_cause=True)
+            return FailureRecord(WorkerFailedError.exit_code, event, lacks_cause=True)
         message = append_cause(event, read_log_end(self.log_file))
-        return script_report.FailureRecord(WorkerFailedError.exit_code, message)
+        return FailureRecord(WorkerFailedError.exit_code, message)
 
 
 class ScriptWorkers:
@@ -158,7 +164,7 @@ class ScriptWorkers:
 
     def __init__(self, options: ScriptOptions, further: Sequence[ScriptOptions] = ()) -> None:
         self.stop_signal: signal.Signals | None = None
-        self.failure: script_report.FailureRecord | None = None
+        self.failure: FailureRecord | None = None
         self._options = options
         self._further = further
         self._detail_file = divert_details(str(options.log_dir / DETAIL_FILE))
@@ -167,13 +173,19 @@ class ScriptWorkers:
         if options.starts_only_first:
             self._environments = self._environments[:1]
         self._workers: list[_Worker] = []
+        self._was_signaled = False
         self._hold_deadline_s = math.inf
         self._created_s = time.monotonic()
-        self._report_dirs: dict[str, Path] = {}  # By the worker's name, also for the workers that have yet to start.
+        self._report_dirs: dict[str, Path] = {}
         self._postponed: list[tuple[ProjectCopy, Callable[[], None]]] = []
         state_root = {**os.environ, **options.environment}.get(script_report.STATE_DIR_ENV_VAR)
         self._state_root = Path(state_root or LAUNCH_DIR).absolute()
         self._pending_file = self._state_root / script_report.SCRIPT_PENDING_FILE
+
+    @property
+    def names(self) -> list[str]:
+        """The workers' names, also of those that have yet to start."""
+        return list(self._report_dirs)
 
     @property
     def status_before_others(self) -> int | None:
@@ -205,6 +217,11 @@ class ScriptWorkers:
             monitor: Shows which names are taken. It is needed unless the options give a name.
             on_signal: Receives the shutdown signals during the block, in place of `stop`.
         """
+
+        def handle_signal(number: signal.Signals, _: bool) -> None:
+            self.stop_signal = self.stop_signal or number  # A worker may have got it too, and exit before `stop`.
+            (on_signal or self.stop)(number)
+
         is_first_command = try_claim(Path.cwd(), repr(self._options.command))
 
         # The run may have a machine with this host name already, so the first free one of `host`, `host-2`, … is used.
@@ -238,7 +255,7 @@ class ScriptWorkers:
                 copies[machine].fill()
 
             # The copying may take long, so Ctrl+C keeps its usual effect until here.
-            stack.enter_context(ShutdownSignalHandler(lambda number, _: (on_signal or self.stop)(number)))
+            stack.enter_context(ShutdownSignalHandler(handle_signal))
             for name, variables in zip(names, self._environments, strict=True):
                 self._make_report_dir(name, stack)
                 copy = copies.get(name)
@@ -252,7 +269,7 @@ class ScriptWorkers:
                 monitor is not None and monitor.status.config["split_work"] and not monitor.status.main_worker
             )
             if self._postponed and not is_main_open:
-                (self._report_dirs[machine] / script_report.HOLD_FILE).touch()
+                self._order([machine], is_held=True)
             for options in self._further:
                 self._make_report_dir(str(options.name), stack)
                 self._start(options, str(options.name), {}, seed, stack, None)
@@ -268,18 +285,18 @@ class ScriptWorkers:
             ResourceError: If the final model could not be saved.
         """
         first = self._workers[0]
-        monitor.own_names = list(self._report_dirs)
+        monitor.own_names = self.names
         monitor.try_claim_name(first.name)
         may_be_main = monitor.status.config["split_work"] and self._assign_roles(monitor.status.main_worker)
         async with AsyncExitStack() as stack:
             await self._prepare_links(stack, monitor)
-            with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
+            with warn_about_missing_hook(first.process.pid, first.has_joined) as lacks_hook:
                 status = await self.wait()
         if may_be_main and not (first.read_exit_status() and monitor.status.config["split_work"]):
             self._remove_finished_state()
 
         # Explain the failures whose cause the script's own output does not show.
-        if status == 0 and not first.joined_marker.exists():
+        if status == 0 and not first.has_joined():
             if lacks_hook.is_set():
                 raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
             raise script_report.no_optimizer_step_error()
@@ -288,9 +305,16 @@ class ScriptWorkers:
             log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
 
         await monitor.summarize()
-        record = script_report.FinalModelRecord.read(first.report_dir)
-        _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
+        records = [report.final_model for report in read_reports(first.report_dir) if report.final_model]
+        _log_final_model(records[-1] if records else None, succeeded=status == 0 and self.stop_signal is None)
         return status
+
+    def _order(self, names: Iterable[str], **changes: bool) -> None:
+        """Change fields of these workers' `Orders`. Raises ResourceError."""
+        for directory in map(self._report_dirs.__getitem__, names):
+            if (orders := replace(Orders.read(directory), **changes)) != Orders.read(directory):
+                with explain_write_error(directory):
+                    orders.write(directory)
 
     def _assign_roles(self, main_worker: str) -> bool:
         """Tell the workers that cannot be the main worker of a split run, and return whether the first one can.
@@ -299,8 +323,7 @@ class ScriptWorkers:
             main_worker: The name of the main worker, or an empty string if the run has none yet.
         """
         others = [name for name in self._report_dirs if main_worker not in ("", name)]
-        for name in others:
-            (self._report_dirs[name] / script_report.NOT_MAIN_FILE).touch()
+        self._order(others, may_be_main=False)
         if self._workers[0].name in others:
             return False
 
@@ -400,7 +423,7 @@ class ScriptWorkers:
     async def _start_postponed(self) -> list[_Worker]:
         """Start and return one waiting worker if the first is about to train, and so has downloaded its data."""
         first = self._workers[0]
-        if not (self._postponed and (first.report_dir / script_report.JOINING_FILE).exists()):
+        if not (self._postponed and first.is_joining()):
             return []
         copy, start = self._postponed.pop(0)
         await asyncio.to_thread(copy.fill)
@@ -415,34 +438,28 @@ class ScriptWorkers:
     def _release_first(self) -> None:
         """Let the first worker join once the others do, so that the machine's workers begin their training together."""
         first, *others = self._workers
-        are_ready = all(
-            worker.process.poll() is not None or (worker.report_dir / script_report.JOINING_FILE).exists()
-            for worker in others
-        )
+        if not Orders.read(first.report_dir).is_held:
+            return
+        are_ready = all(worker.process.poll() is not None or worker.is_joining() for worker in others)
         if (are_ready and not self._postponed) or time.monotonic() >= self._hold_deadline_s:
-            (first.report_dir / script_report.HOLD_FILE).unlink(missing_ok=True)
+            self._order([first.name], is_held=False)
 
     def stop(self, number: signal.Signals) -> None:
         """Pass on a signal that asks the workers to leave the run."""
         for worker in self._workers:
-            receipt = None if self.stop_signal else worker.report_dir / script_report.INTERRUPT_RECEIPT_FILE
-            forward_signal(worker.process, number, receipt)
-        self.stop_signal = self.stop_signal or number
+            forward_signal(worker.process, number, (lambda: False) if self._was_signaled else worker.is_interrupted)
+        self.stop_signal, self._was_signaled = self.stop_signal or number, True
 
-    def record_failure(self, failure: script_report.FailureRecord) -> None:
+    def record_failure(self, failure: FailureRecord) -> None:
         """Set `failure`, and pass it to the parent process. After a request to stop, no exit counts as a failure."""
         if self.stop_signal is None and (self.failure is None or self.failure.is_unneeded):
             self.failure = failure
             if self._options.failure_dir is not None:
                 failure.write(self._options.failure_dir)
 
-    async def close(self) -> None:
-        """Do nothing, because the end of `started` terminates these workers."""
-
     async def wait(self) -> int:
         """Let the workers join, wait for all of them, and return the exit status of the first that failed, or 0."""
-        for report_dir in self._report_dirs.values():
-            (report_dir / script_report.SERVER_READY_FILE).touch()
+        self._order(self.names, is_server_ready=True)
         running = list(self._workers)
         first_failure = 0
         rotation_due_s = 0.0
@@ -478,12 +495,12 @@ class ScriptWorkers:
 
         # If the run cannot start without this worker, the others would wait for it forever.
         is_needed = is_first or self._further
-        if running and is_needed and not worker.joined_marker.exists():
+        if running and is_needed and not worker.has_joined():
             self.stop(signal.SIGTERM)
 
         if is_first and not status:
-            for other in running:
-                (other.report_dir / script_report.FIRST_EXITED_FILE).touch()
+            with suppress(ResourceError):  # The others then run to their own end.
+                self._order((other.name for other in running), has_first_succeeded=True)
         return status
 
 

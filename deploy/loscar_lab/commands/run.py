@@ -28,7 +28,7 @@ from loscar_core.system import event_loops
 from loscar_lab.emulated_machines import EmulatedMachines, read_machines
 
 if TYPE_CHECKING:
-    from loscar_cli.launch.supervisor import Outcome
+    from loscar_cli.launch.events import Exit
     from loscar_cli.netem.proxy import LinkProxyGroup
 
 HOST = "127.0.0.1"
@@ -90,7 +90,7 @@ def run(args: Namespace) -> int:
 
     if not RunDirectory.is_complete(run_dir.path):
         announce(f"The run has not finished. Its logs are in {run_dir.path}.")
-        return outcome.exit_status or WorkerFailedError.exit_code
+        return outcome.status or WorkerFailedError.exit_code
     announce(
         f"The machines were emulated: steps were padded with sleep to --step-time {args.step_time} "
         f"times --slowdown {args.slowdown}."
@@ -106,10 +106,11 @@ async def _launch(
     links: LinkProxyGroup,
     run_dir: RunDirectory,
     log_level: str,
-) -> Outcome:
+) -> Exit:
     """Run the server, and the task's script for each machine behind that machine's link."""
+    from loscar_cli.launch.local_machine import LocalMachine
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers, task_command
-    from loscar_cli.launch.supervisor import supervise
+    from loscar_cli.launch.state_machine import Launch
 
     first, *further = (
         ScriptOptions(
@@ -125,15 +126,14 @@ async def _launch(
         for slot, port in enumerate(await links.start())
     )
     try:
-        return await supervise(
+        local = LocalMachine(
             LocalServer(server, run_dir.log("server")),
             ScriptWorkers(first, further),
             address=server["listen"],
             run_dir=run_dir.path,
-            seed=None,
             on_ready=lambda info: announce(format_dashboard_line(info["dashboard"], info["dashboard_file"])),
-            advise=lambda _: [],
         )
+        return await local.launch(Launch(server["run_name"], is_local=True), {}, seed=None)
     finally:
         await links.close()
 

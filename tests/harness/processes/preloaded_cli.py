@@ -32,7 +32,7 @@ from typing import Any, NoReturn
 
 MODULES = (
     *("loscar_lab.trainer", "loscar.optim.mixvr", "loscar_lab.tasks.registry"),
-    *("loscar_server.process", "loscar_server.metrics", "loscar_cli.launch.supervisor", "loscar_cli.monitor.display"),
+    *("loscar_server.process", "loscar_server.metrics", "loscar_cli.launch.local_machine"),
     *("loscar_cli.monitor.dashboard.app", "loscar_server.prometheus", "torch.optim", "uvloop"),
     *("loscar_cli.main", "loscar_cli.commands.server", "loscar_cli.commands.join", "numpy.random", "threadpoolctl"),
     *(

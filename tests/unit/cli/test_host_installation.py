@@ -17,7 +17,8 @@ import pytest
 
 from loscar_cli.hosts.remote import installation
 from loscar_cli.hosts.remote.installation import CHANGES_FILE, Installation
-from loscar_cli.hosts.remote.workspace import HostError, JobSpec, Workspace, read_json
+from loscar_cli.hosts.remote.messages import JobSpec
+from loscar_cli.hosts.remote.workspace import HostError, Workspace, read_json
 from loscar_cli.hosts.wheels import pack_wheel
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
@@ -81,7 +82,7 @@ class Host:
         """Install the project, and return the versions in the environment, without pip's and LOSCAR's."""
         wheels, needs = self.workspace.wheels, read_requirements(Path())
         loscar = write_wheel(wheels, "loscar-1", ["torch>=2.4", "filelock>=3.32"], "worker")
-        pip = pack_wheel("pip", ["pip"], wheels)
+        pip = pack_wheel("pip", wheels)
         index = None if has_torch else (self.root / "cu126").as_uri()
         spec = JobSpec(loscar.name, pip.name, "worker", *needs, launcher_torch, index, {}, [], "", 0, False)
         (target := Installation(self.workspace, spec, self._run)).update()

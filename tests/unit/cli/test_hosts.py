@@ -21,6 +21,7 @@ from loscar_cli.hosts.config import read_fleet_config
 from loscar_cli.hosts.plan import TESTED_TORCH_VERSION
 from loscar_cli.hosts.project_files import ProjectFiles, adopt_results
 from loscar_cli.hosts.project_variables import ProjectVariables
+from loscar_cli.hosts.remote import messages
 from loscar_cli.hosts.remote.agent import Agent
 from loscar_cli.hosts.remote.installation import choose_torch_build, list_gpus
 from loscar_cli.hosts.remote.workspace import list_files
@@ -155,27 +156,6 @@ def test_result_stays_inside_the_project_and_out_of_protected_paths(tmp_path: Pa
     written = {name for name in list_files(Path()) if os.path.isfile(name) and Path(name).read_text() == "result"}
     assert written == {"results/old", "runs/final.pt"}
     assert not any(map(os.path.exists, (".git", "runs/join-urls.pem", "../a", "env/a.py")))
-
-
-@pytest.mark.skipif(shutil.which("rsync") is None, reason="the agent needs rsync")
-def test_host_deletes_only_copies_and_moves_its_own_files_aside(tmp_path: Path) -> None:
-    write("deleted/copy edited rewritten rewritten-and-deleted", "laptop")
-    agent, host = Agent(), tmp_path / "host/project"
-    agent.open(str(host.parent))
-    assert agent.make_room([], list_files(Path()), ["deleted"]) is None
-    shutil.copytree(Path(), host, dirs_exist_ok=True)
-
-    # Even a file with the size and the time of the laptop's is no copy of it.
-    own = {"rewritten", "rewritten-and-deleted", "out/metrics", "data/download", "new-here"}
-    for name in (*own, "cache"):
-        write(str(host / name), "host")
-    agent.record_originals({"out/metrics": list_files(host)["out/metrics"]}, are_copies=False)
-
-    # The laptop's `data` is now a symbolic link.
-    files = {name: [1, 1] for name in ("edited", "rewritten", "data", "new-here")}
-    kept_dir = Path(agent.make_room(["deleted/copy", "rewritten-and-deleted", "out/metrics"], files, []))
-    assert list_files(kept_dir).keys() == own
-    assert sorted(os.listdir(host)) == ["cache", "edited"]
 
 
 @pytest.mark.parametrize(
@@ -324,7 +304,7 @@ def test_wheel_is_packed_from_a_distribution_with_egg_info(monkeypatch: pytest.M
     write("old_lib/__init__.py")
     write("old_lib.egg-info/PKG-INFO", "Metadata-Version: 2.1\nName: old_lib\nVersion: 1.0\n")
     monkeypatch.syspath_prepend(Path.cwd())
-    [packed] = metadata.distributions(path=[str(pack_wheel("old_lib", ["old_lib"], Path("wheels")))])
+    [packed] = metadata.distributions(path=[str(pack_wheel("old_lib", Path("wheels")))])
     assert (packed.name, packed.version[:5]) == ("old_lib", "1.0+h")
 
 
@@ -340,9 +320,8 @@ def test_agent_reads_the_jobs_lock_as_nfs_demands(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(fcntl, "flock", flock_on_nfs)
     monkeypatch.setattr(shutil, "which", str)  # The test needs no rsync.
     agent = Agent()
-    agent.open("workspace")
-    assert not agent.describe_run("run-1")["is_job_alive"]
-    agent.remove_job()
+    assert not agent.answer(messages.Open("workspace")).is_job_alive
+    agent.answer(messages.RemoveJob())
 
 
 @pytest.mark.parametrize("source", ["{workspace = true}", "{index = 'private'}"])
@@ -361,9 +340,9 @@ def test_frozen_requirement_of_loscar_is_rejected() -> None:
 def test_agent_needs_only_the_standard_library() -> None:
     write("json.py", "raise SystemExit('a file in the home directory was imported')")
     sources = [(name, ssh._read_source(name)) for name in ssh.AGENT_MODULES]
-    lines = "".join(f"{json.dumps(message)}\n" for message in (ssh.LOADER, sources, None, ["ping", {}]))
-    output = subprocess.check_output([sys.executable, "-ESc", ssh.BOOTSTRAP], input=lines, text=True)
-    assert output == f"{ssh.REPLY_PREFIX}[null, null]\n"
+    requests = json.dumps(ssh.LOADER), json.dumps(sources), "", messages.encode(["Ping", messages.Ping()])
+    output = subprocess.check_output([sys.executable, "-ESc", ssh.BOOTSTRAP], input="\n".join(requests), text=True)
+    assert messages.decode(output.removeprefix(messages.REPLY_PREFIX)) == [None, None]
 
 
 @pytest.mark.parametrize(

@@ -213,9 +213,9 @@ def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
 def run_two_copies(directory: Path, second: str) -> tuple[int, FailureRecord | None]:
     """Run a command of which only the second copy executes the code `second`, and return the status and the failure."""
     code = (
-        "import json, os, pathlib, sys, time; from loscar_core.project.script_report import FailureRecord\n"
+        "import json, os, pathlib, sys, time; from loscar_core.project.script_report import *\n"
         "settings = json.loads(os.environ['LOSCAR_ATTACH']); report_dir = pathlib.Path(settings['report_dir'])\n"
-        "(report_dir / 'joining').touch(); (report_dir / 'joined').touch()\n"
+        "Report(is_joining=True, joined_ns=1).write(report_dir)\n"
         f"while not os.path.exists({str(directory / 'worker-2.log')!r}): time.sleep(0.01)\n"
         f"if settings['options']['name'] != 'box': {second}"
     )
@@ -241,7 +241,7 @@ def test_copy_that_exits_by_itself_has_failed_whatever_its_status(status: int, t
 
 
 def test_copy_that_the_run_has_not_needed_has_not_failed(tmp_path: Path) -> None:
-    dismissal = f"FailureRecord({SlowLinkError.exit_code}, 'too slow').write(report_dir); sys.exit(1)"
+    dismissal = f"Report(failed_ns=2, failure=FailureRecord({SlowLinkError.exit_code}, '')).write(report_dir); exit(1)"
     assert run_two_copies(tmp_path, dismissal) == (0, None)
 
 

@@ -42,7 +42,7 @@ from loscar.session import Session
 from loscar_core.errors import LoscarError
 from loscar_core.project.earlier_files import keep_earlier_files
 from loscar_core.project.file_watcher import FileWatcher, watching
-from loscar_core.project.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
+from loscar_core.project.script_report import ATTACH_ENV_VAR, Orders, no_optimizer_step_error
 from loscar_core.project.used_files import UsedFiles
 from loscar_core.system.log_handler import KEY_FACT
 from loscar_proto.migration.directories import migrate_directory
@@ -74,7 +74,7 @@ class AttachContext:
         stage: Handles the script's events.
         patches: Closed when the block ends, before the session is.
         global_model_scope: Open while a trainer's module holds the global model.
-        exit_marker: A file whose existence acts like `exit_on_finish`, or None.
+        orders_dir: The directory whose `Orders.has_first_succeeded` acts like `exit_on_finish`, or None.
         is_joining: Whether the block is within its call of `loscar.join`.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
@@ -96,7 +96,7 @@ class AttachContext:
         self.global_model_scope = ExitStack()
         self.servers = servers
         self.exit_on_finish = exit_on_finish
-        self.exit_marker: Path | None = None
+        self.orders_dir: Path | None = None
         self.is_joining = False
         self.is_interrupted = False
         self.asks_if_catching_up = False
@@ -127,7 +127,7 @@ class AttachContext:
 
     @property
     def exits_on_finish(self) -> bool:
-        return self.exit_on_finish or (self.exit_marker is not None and self.exit_marker.exists())
+        return self.exit_on_finish or (self.orders_dir is not None and Orders.read(self.orders_dir).has_first_succeeded)
 
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""

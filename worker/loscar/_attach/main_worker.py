@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
+
+from loscar_core.project.script_report import read_reports
 
 _is_main = True
 
@@ -17,17 +18,13 @@ def record_role(*, is_main: bool) -> None:
     _is_main = is_main
 
 
-def share_role(directory: Path, *, is_main: bool) -> None:
-    """Leave the role of this joined process to its descendants. A fork server would not pass a new variable on."""
-    (directory / f"role-{os.getpid()}").write_bytes(b"main" if is_main else b"")
-
-
 def inherit_role(directory: Path) -> bool:
-    """Adopt the role of an ancestor process that has joined, and return whether there is one."""
+    """Adopt the role of an ancestor that has joined, and return whether there is one. A fork server passes none on."""
+    roles = {report.pid: report.is_main for report in read_reports(directory) if report.joined_ns}
     with suppress(psutil.Error):  # The system may hide the processes of other users.
         for ancestor in psutil.Process().parents():
-            if (path := directory / f"role-{ancestor.pid}").exists():
-                record_role(is_main=path.read_bytes() == b"main")
+            if ancestor.pid in roles:
+                record_role(is_main=roles[ancestor.pid])
                 return True
     return False
 

@@ -137,9 +137,9 @@ def _read_seed() -> int | None:
         return None
     settings = json.loads(os.environ["LOSCAR_ATTACH"])
     with suppress(ImportError, SyntaxError):
-        from loscar_core.project.script_report import TrainingRecord
+        from loscar_core.project.script_report import is_further_training
 
-        if TrainingRecord.precedes_this_process(Path(settings["report_dir"])):
+        if is_further_training(Path(settings["report_dir"])):
             return None
     seed: int | None = settings["startup"].get("seed")
     return seed

@@ -10,14 +10,8 @@ from collections.abc import Callable, Sequence
 from importlib import util
 from pathlib import Path
 
-from loscar_cli.hosts.remote.workspace import (
-    FULL_DISK_HINT,
-    HostError,
-    JobSpec,
-    Workspace,
-    is_full_disk,
-    write_json,
-)
+from loscar_cli.hosts.remote.messages import JobSpec
+from loscar_cli.hosts.remote.workspace import FULL_DISK_HINT, HostError, Workspace, is_full_disk, write_json
 from loscar_cli.launch.pins import Pins, read_name
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
 

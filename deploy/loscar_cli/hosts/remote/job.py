@@ -20,19 +20,18 @@ from functools import partial
 from pathlib import Path
 
 from loscar_cli.hosts.remote.installation import CHANGES_FILE, Installation
+from loscar_cli.hosts.remote.messages import JobSpec
 from loscar_cli.hosts.remote.tunnel import TunnelRelay
 from loscar_cli.hosts.remote.workspace import (
     LEASE_S,
     TUNNEL_PLACEHOLDER,
     HostError,
-    JobSpec,
-    JobState,
     Workspace,
     describe_error,
-    list_files,
     read_json,
     write_json,
 )
+from loscar_cli.launch.job_state import JobState
 from loscar_cli.launch.virtual_environment import RUN_MODULE, activate
 
 assert sys.platform != "win32"
@@ -129,22 +128,17 @@ class Job:
         else:
             arguments = ["join", f"--save-model={workspace.job / 'model.safetensors'}"]
             environment["LOSCAR_PATH_MAP"] = f"{workspace.job}={run_dir}"
-        command = [
-            python,
-            "-c",
-            RUN_MODULE,
-            "loscar_cli.deferred_command",
-            str(workspace.lock),
-            str(workspace.outputs[2]),
-        ]
+        command = [python, "-c", RUN_MODULE, "loscar_cli.deferred_command"]
+        command += [str(workspace.lock), str(workspace.outputs[2])]
         command += [*arguments, "--unattended", f"--failure-dir={workspace.job}", *spec.arguments]
         with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True) as process:
             assert process.stdin is not None
             self._wait_for_file(workspace.join_url)
 
             # A job that replaces a lost one keeps its baseline, because the earlier results have not been fetched yet.
-            if spec.is_main and not workspace.baseline.exists():
-                write_json(workspace.baseline, list_files(workspace.project))
+            if spec.is_main and (manifest := workspace.read_manifest()).baseline is None:
+                manifest.baseline = workspace.list_project(manifest.originals)
+                write_json(workspace.manifest, vars(manifest))
 
             # A worker prefers the earlier addresses of a join URL, so it uses the tunnel only if the others fail.
             url = read_json(workspace.join_url).replace(TUNNEL_PLACEHOLDER, self._relay.address)

@@ -1,24 +1,25 @@
-"""The directory of one project on a host, and the values that the launcher, the agent and the job exchange."""
+"""The directory of one project on a host."""
 
 from __future__ import annotations
 
 import errno
 import json
 import os
+import stat
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from loscar_proto.formats.version import replace_synced
 
 LEASE_S = 120
 """Without a message from the launcher for this many seconds, an agent exits, as does a job that is still preparing."""
 
-REPLY_PREFIX = "loscar-reply:"
-
 FULL_DISK_HINT = "free disk space, or choose another `directory` for the host in a hosts file"
+FORWARDING_HINT = "set `AllowTcpForwarding yes` in its sshd_config"
 
 PRIVATE_PREFIXES = ".loscar-", "join-url", "local-url", "dashboard-url"
 """The names of LOSCAR's own files begin like this. A server's key and join URLs may be in any directory."""
@@ -29,7 +30,7 @@ TUNNEL_PLACEHOLDER = "{tunnel}"
 """Stands for the address of a host's tunnel in the join URL that the launcher sends."""
 
 FileStamp = list[int]
-"""A file's size in bytes, and its modification time in nanoseconds."""
+"""A file's size in bytes, and its modification time in nanoseconds. The stamp of a directory is empty."""
 
 
 class HostError(Exception):
@@ -50,63 +51,19 @@ def describe_error(error: HostError | OSError) -> list[str]:
 
 
 @dataclass
-class JobSpec:
-    """What a job installs and runs.
+class Manifest:
+    """What a workspace knows about the files of its project, by their relative paths.
 
     Attributes:
-        loscar_wheel, pip_wheel: File names in `Workspace.wheels`.
-        extras: The optional parts of LOSCAR to install, separated by commas.
-        requirements, preferences, digest, archives_digest: The project's `Requirements`.
-        torch_version: The preferred version of PyTorch.
-        torch_index: The user's package index for PyTorch, or None to choose it by the host's GPUs.
-        arguments: The options of `loscar join` or `loscar launch`, followed by `--` and the training command.
-        run_dir: The run's directory on the launching machine. Its last component is the run's name.
-        launched_ns: The launching machine's Unix time at the start of its command, in nanoseconds.
-        is_main: Whether the job runs `loscar launch`, and the files that its script writes go back to the launcher.
+        originals: The stamp on the launching machine of each file that this machine has had too.
+        copies: The versions of each file that were copied or fetched. Only these may be deleted. There are two
+            versions if a copy may have been interrupted.
+        baseline: The files from before a main worker's script, until its results have been fetched.
     """
 
-    loscar_wheel: str
-    pip_wheel: str
-    extras: str
-    requirements: list[str]
-    preferences: list[str]
-    digest: str
-    archives_digest: str
-    torch_version: str
-    torch_index: str | None
-    variables: dict[str, str]
-    arguments: list[str]
-    run_dir: str
-    launched_ns: int
-    is_main: bool
-
-
-@dataclass
-class JobState:
-    """What a job reports.
-
-    Attributes:
-        phase: A job is "running" from the end of its installation until its command exits. It is "lost" if its
-            lease has expired before that command, or it was killed, as by a restart of the host.
-        progress: The latest step of the installation.
-        has_ignored_lock: Whether the installation has changed a version that the project or the launcher has.
-        uses_tunnel: Whether a worker has reached the server through the SSH connection.
-        exit_status: The exit status of the command, or 1 if the job has ended before it. It may be the script's own.
-        was_stopped: Whether the job has interrupted its work, because the launcher no longer wanted it.
-        failure: The fields of the `FailureRecord` that the command has written, if any.
-        error: The cause and the remedy, if the job has failed before its command.
-    """
-
-    phase: Literal["installing", "running", "ended", "lost"] = "installing"
-    progress: str = ""
-    device: str = ""
-    torch_version: str = ""
-    has_ignored_lock: bool = False
-    uses_tunnel: bool = False
-    exit_status: int = 1
-    was_stopped: bool = False
-    failure: dict[str, Any] | None = None
-    error: list[str] | None = None
+    originals: dict[str, FileStamp] = field(default_factory=dict)
+    copies: dict[str, list[FileStamp]] = field(default_factory=dict)
+    baseline: dict[str, FileStamp] | None = None
 
 
 class Workspace:
@@ -119,9 +76,6 @@ class Workspace:
         lock: A job locks this file for as long as it lives.
         lease: The agent touches this file to keep the job preparing, and deletes it to stop the job.
         copied: Exists once the project and the wheels are complete. A job starts earlier, which saves time.
-        baseline: Lists the project's files from before a main worker's script, until its results have been fetched.
-        originals: For each file that the launching machine has had too, lists its `FileStamp` on that machine.
-        copies: Lists the same stamps for the files that were copied or fetched. Only these may be deleted.
         last_launch: Has the `JobSpec` of the latest job, without its variables.
         addresses: Has the join URLs and the dashboard's address while a main host's server runs.
         outputs: The script's standard output and standard error, and the messages of the `loscar` command itself.
@@ -132,9 +86,7 @@ class Workspace:
         self.project = root / "project"
         self.wheels = root / "wheels"
         self.lock = root / "lock"
-        self.baseline = root / "baseline.json"
-        self.originals = root / "originals.json"
-        self.copies = root / "copies.json"
+        self.manifest = root / "manifest.json"
         self.last_launch = root / "last-launch.json"
         self.installation_log = root / "installation.log"
         self.runs = root / "runs"
@@ -148,6 +100,16 @@ class Workspace:
         self.tunnel_port = self.job / "tunnel-port.json"
         self.outputs = self.job / "stdout", self.job / "stderr", self.job / "messages"
 
+    def read_manifest(self) -> Manifest:
+        return Manifest(**read_json(self.manifest, {}))
+
+    def list_project(self, paths: Iterable[str]) -> dict[str, FileStamp]:
+        """Return the project's files, and those of the further `paths` that exist and do not pass a symbolic link."""
+        files = list_files(self.project)
+        further = read_stamps(set(paths) - files.keys(), self.project)
+        parents = {path: (self.project / path).parent for path in further}
+        return files | {path: further[path] for path, parent in parents.items() if parent.resolve() == parent}
+
 
 def is_tool_file(path: Path) -> bool:
     """Return whether a path is a virtual environment or another tool's file, which is copied in neither direction."""
@@ -156,17 +118,19 @@ def is_tool_file(path: Path) -> bool:
     return any(os.path.exists(path / marker) for marker in ("pyvenv.cfg", "conda-meta"))
 
 
-def read_stamp(path: Path) -> FileStamp | None:
-    """Return the stamp of a file or a symbolic link, or None if it does not exist."""
-    with suppress(OSError):
-        stat = path.lstat()
-        return [stat.st_size, stat.st_mtime_ns]
-    return None
+def read_stamps(paths: Iterable[str], root: Path = Path()) -> dict[str, FileStamp]:
+    """Return the stamps of the existing `paths` in `root`, without following a final symbolic link."""
+    stamps = {}
+    for path in paths:
+        with suppress(OSError):
+            status = os.lstat(os.path.join(root, path))
+            stamps[path] = [] if stat.S_ISDIR(status.st_mode) else [status.st_size, status.st_mtime_ns]
+    return stamps
 
 
 def is_same_version(first: FileStamp | None, second: FileStamp | None) -> bool:
     """Return whether two stamps belong to copies of one file. Some versions of rsync preserve only whole seconds."""
-    if first is None or second is None:
+    if not (first and second):
         return False
     return (first[0], first[1] // 10**9) == (second[0], second[1] // 10**9)
 
@@ -179,15 +143,13 @@ def find_unused_directory(parent: Path, prefix: str) -> Path:
 
 def list_files(root: Path) -> dict[str, FileStamp]:
     """Return the files and symbolic links below `root` by their relative paths, without following any link."""
-    stamps: dict[str, FileStamp] = {}
-    for entry in list(os.scandir(root)):
-        if is_tool_file(Path(entry)):
-            continue
-        if entry.is_dir(follow_symlinks=False):
-            stamps |= {f"{entry.name}/{path}": stamp for path, stamp in list_files(Path(entry)).items()}
-        elif stamp := read_stamp(Path(entry)):
-            stamps[entry.name] = stamp
-    return stamps
+    paths, directories = list[str](), [""]
+    for directory in directories:
+        for entry in list(os.scandir(root / directory)):
+            if not is_tool_file(Path(entry)):
+                is_directory = entry.is_dir(follow_symlinks=False)
+                (directories if is_directory else paths).append(directory + entry.name + "/" * is_directory)
+    return read_stamps(paths, root)
 
 
 def write_json(path: Path, value: object) -> None:

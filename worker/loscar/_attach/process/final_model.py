@@ -12,7 +12,7 @@ from pathlib import Path
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar_core.project.file_watcher import unwatched
-from loscar_core.project.script_report import FinalModelRecord
+from loscar_core.project.script_report import FinalModelRecord, Report
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.system.new_files import reserving_new_file
 from loscar_proto.formats.model_file import save_model
@@ -26,12 +26,13 @@ class FinalModelWriter:
     Args:
         path: The file to write or replace. If None, a new file is created in `directory`.
         directory: The working directory of `loscar join`.
-        report_dir: The directory in which `loscar join` expects the result.
+        report, report_dir: The report that gets the result, and its directory.
     """
 
-    def __init__(self, path: Path | None, directory: Path, report_dir: Path) -> None:
+    def __init__(self, path: Path | None, directory: Path, report: Report, report_dir: Path) -> None:
         self._path = path
         self._directory = directory
+        self._report = report
         self._report_dir = report_dir
         self._written: tuple[int, int] | None = None  # The file's inode and modification time after the last write.
 
@@ -55,13 +56,13 @@ class FinalModelWriter:
             ):  # A temporary directory is a poor place for a model, but better than none.
                 self._path = _save(servers.flat_model, final, None, Path(tempfile.gettempdir()))
         self._written = self._file_version()
-        record = FinalModelRecord(
+        self._report.final_model = FinalModelRecord(
             path=str(self._path or ""),
             error=error,
             is_global=final is not None,
             is_complete=not servers.flat_model.layout.has_unsaved_state,
         )
-        record.write(self._report_dir)
+        self._report.write(self._report_dir)
 
     def _file_version(self) -> tuple[int, int] | None:
         """Return a value that changes if the script replaces the file, or None if the file does not exist."""

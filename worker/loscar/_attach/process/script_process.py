@@ -17,7 +17,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from pathlib import Path
@@ -27,7 +26,7 @@ from typing import Any
 import torch
 
 from loscar._attach.attach import AttachContext, attached_blocks, log_join
-from loscar._attach.main_worker import is_main_worker, record_role, share_role
+from loscar._attach.main_worker import is_main_worker, record_role
 from loscar._attach.process.departure import Departure
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
@@ -45,16 +44,11 @@ from loscar.session import Session
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, SessionFailedError
 from loscar_core.project.script_report import (
     ATTACH_ENV_VAR,
-    FIRST_EXITED_FILE,
-    HOLD_FILE,
-    INTERRUPT_RECEIPT_FILE,
-    JOINED_FILE,
-    JOINING_FILE,
-    NOT_MAIN_FILE,
     PARENT_LOCK_FILE,
-    SERVER_READY_FILE,
     FailureRecord,
-    TrainingRecord,
+    Orders,
+    Report,
+    is_further_training,
     list_arguments,
 )
 from loscar_core.protocol.messages import LeaveReason
@@ -94,6 +88,7 @@ class ScriptProcess:
         self._settings = json.loads(os.environ[ATTACH_ENV_VAR])
         self._name: str = self._settings["options"]["name"]
         self._report_dir = Path(self._settings["report_dir"])
+        self._report = Report()
         self._pid = os.getpid()  # Forked children inherit the handlers and must ignore them.
         self._stop_signal: int | None = None
         self._first_signal_s = math.inf
@@ -105,13 +100,13 @@ class ScriptProcess:
         self._step_patches = Patches()
         self._json_formatter = self._configure_log()
         watch_weight_files(Patches())
-        self._is_further_training = TrainingRecord.precedes_this_process(self._report_dir)
+        self._is_further_training = is_further_training(self._report_dir)
         if self._is_further_training:
             self._train_alone()
             return
         hide_existing_objects()
         self._wait_for_server()
-        record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
+        record_role(is_main=Orders.read(self._report_dir).may_be_main)
         if not is_main_worker():
             mute_future_trackers(Patches())
 
@@ -127,7 +122,7 @@ class ScriptProcess:
     def _train_alone(self) -> None:
         """Leave a further training of the command to itself, because a run covers only one."""
         self._block = AttachContext(None, exit_on_finish=False, options={})  # It is never entered.
-        record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
+        record_role(is_main=Orders.read(self._report_dir).may_be_main)
         self._step_patches.observe_steps(self)
 
         def refuse(*_: object) -> Session:
@@ -154,7 +149,7 @@ class ScriptProcess:
 
     def _wait_for_server(self) -> None:
         deadline_s = time.monotonic() + MAX_SERVER_START_S
-        while not (self._report_dir / SERVER_READY_FILE).exists():
+        while not Orders.read(self._report_dir).is_server_ready:
             if not self._report_dir.exists() or time.monotonic() > deadline_s:
                 raise SystemExit("loscar: the process that started this script has no server")
             time.sleep(0.01)
@@ -170,8 +165,9 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
-        (self._report_dir / JOINING_FILE).touch()
-        while (self._report_dir / HOLD_FILE).exists():
+        self._report.is_joining = True
+        self._report.write(self._report_dir)
+        while Orders.read(self._report_dir).is_held:
             time.sleep(0.01)
         joining_blocks = (block for block in attached_blocks if block.is_joining)
         self._block = next(joining_blocks, self._outer_block)
@@ -191,7 +187,7 @@ class ScriptProcess:
             self._adopt(session, arguments["model"])
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running.
-            self._block.exit_marker = self._report_dir / FIRST_EXITED_FILE
+            self._block.orders_dir = self._report_dir
         self._report_join(session)
         return session
 
@@ -219,13 +215,15 @@ class ScriptProcess:
         group = session._worker.group
         if (model_file := self._settings["final_model"]) is not None:
             path = model_file["path"] and Path(model_file["path"])
-            writer = FinalModelWriter(path, Path(model_file["directory"]), self._report_dir)
+            writer = FinalModelWriter(path, Path(model_file["directory"]), self._report, self._report_dir)
             group.tell(Leader.keep_final_model, writer.write)  # It is saved on arrival, before a crash can lose it.
-        FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
-        if group.is_leader:
-            TrainingRecord(self._pid, list_arguments()).write(self._report_dir)
-        (self._report_dir / JOINED_FILE).touch()
-        share_role(self._report_dir, is_main=session.status.is_main_worker)
+        self._report.joined_ns, self._report.is_main = time.monotonic_ns(), session.status.is_main_worker
+        self._report.arguments = list_arguments() if group.is_leader else None
+        self._report.write(self._report_dir)
+
+    def _report_failure(self, exit_code: int, message: str) -> None:
+        self._report.failure, self._report.failed_ns = FailureRecord(exit_code, message), time.monotonic_ns()
+        self._report.write(self._report_dir)
 
     # --- Leaving --------------------------------------------------------------------------------------------
 
@@ -234,7 +232,7 @@ class ScriptProcess:
             self._block.stage.explain(error)
             self._previous_excepthook(cls, error, traceback)
             return
-        FailureRecord(error.exit_code, str(error)).write(self._report_dir)
+        self._report_failure(error.exit_code, str(error))
         if self._json_formatter is not None:
             details = {"hint": error.hint, "exit_code": error.exit_code}
             log.error("%s", error, extra=details, exc_info=error if _needs_traceback(error) else None)
@@ -257,8 +255,7 @@ class ScriptProcess:
 
         # Once an optimizer has imported PyTorch's compiler, even an uncaught interrupt gives the status 1.
         if isinstance(error, KeyboardInterrupt):
-            status = 128 + (self._stop_signal or signal.SIGINT)
-            FailureRecord(status, "the script was interrupted").write(self._report_dir)
+            self._report_failure(128 + (self._stop_signal or signal.SIGINT), "the script was interrupted")
         try:
             if session is not None:
                 signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
@@ -268,9 +265,9 @@ class ScriptProcess:
         except LoscarError as exit_error:
             self._on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
             return
-        record = TrainingRecord.read(self._report_dir)
-        if error is None and record is not None and record.pid == self._pid and self._has_finished:
-            replace(record, has_succeeded=True).write(self._report_dir)
+        if error is None and self._has_finished:
+            self._report.has_succeeded = True
+            self._report.write(self._report_dir)
 
     def _require_final_model(self, worker: Worker) -> None:
         """Raise IncompleteRunError if the script has succeeded, although its results cannot have the final model."""
@@ -294,8 +291,8 @@ class ScriptProcess:
 
         # Record the signal for the supervisor and for the training loop.
         if number == signal.SIGINT and self._stop_signal is None:
-            with suppress(OSError):
-                (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
+            self._report.is_interrupted = True
+            self._report.write(self._report_dir)
         self._stop_signal = self._stop_signal or number
         if self._departure.postpones(self._block, number):
             return False
@@ -363,7 +360,7 @@ class ScriptProcess:
             self._rank_timer.cancel()
             ranks.stops_together = True
             # After any signal, torchrun exits with the status 1.
-            FailureRecord(128 + ranks.stop_signal, "the script was interrupted").write(self._report_dir)
+            self._report_failure(128 + ranks.stop_signal, "the script was interrupted")
             signal.raise_signal(ranks.stop_signal)
 
 

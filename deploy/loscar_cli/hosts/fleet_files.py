@@ -1,4 +1,4 @@
-"""The state that the hosts of one command share."""
+"""This machine's files that all hosts of one command use: the project, the records and the server's addresses."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ from pathlib import Path
 
 from loscar_cli.hosts.fleet_record import FleetRecord
 from loscar_cli.hosts.project_files import ProjectFiles
-from loscar_cli.hosts.remote.workspace import (
-    TUNNEL_PLACEHOLDER,
-)
+from loscar_cli.hosts.remote.workspace import TUNNEL_PLACEHOLDER
 from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
 from loscar_core.project.used_files import UsedFiles
 from loscar_core.system.atomic_files import write_atomic
@@ -23,24 +21,17 @@ from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 log = logging.getLogger("loscar")
 
 
-@dataclass
-class SharedLaunch:
-    """What all hosts of a command have in common.
+@dataclass(frozen=True)
+class FleetFiles:
+    """The files, and what the command has found in them at its start.
 
     Attributes:
         used_files: The run's record of the files that its scripts have used.
         protected: Paths of this machine that a host's results must not change.
         is_new_run: Whether the command begins the run.
         is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
-        attaches: Whether the run is going on already, so that its jobs continue.
-        changed_files: A clause that names the run's inputs that have changed since then, or None.
+        changed_files: A clause that names the run's inputs that have changed while it is going on, or None.
         server_port, dashboard: Where this machine makes a main host's server and dashboard available.
-        join_url: The hosts' join URL with `TUNNEL_PLACEHOLDER`, once the server listens.
-        is_prepared: Whether a main host may start its command.
-        accepts_workers: Whether the server answers, and its run has not finished.
-        is_finished: Whether the run has finished.
-        is_stopping: Whether the jobs should end now, except that of a main host.
-        is_stopping_server: Whether that job should end too.
     """
 
     record: FleetRecord
@@ -51,16 +42,9 @@ class SharedLaunch:
     run_dir: Path
     is_new_run: bool
     is_untrained: bool
-    attaches: bool
     changed_files: str | None
     server_port: int
     dashboard: str
-    join_url: str | None = None
-    is_prepared: bool = False
-    accepts_workers: bool = False
-    is_finished: bool = False
-    is_stopping: bool = False
-    is_stopping_server: bool = False
 
     @property
     def _url_files(self) -> tuple[Path, Path]:
@@ -85,18 +69,13 @@ class SharedLaunch:
     def read_local_url(self) -> JoinUrl:
         return JoinUrl.parse(self._url_files[1].read_text().strip())
 
-    def read_server_addresses(self) -> None:
-        """Set `join_url` from the files of the server, which now listens."""
+    def read_hosts_url(self) -> str:
+        """Return the hosts' join URL, with `TUNNEL_PLACEHOLDER`."""
         url = JoinUrl.parse(self._url_files[0].read_text().strip())
         addresses = [address for address in url.split(",") if not is_loopback(parse_address(address, "server")[0])]
         # With a connection through NAT, no host depends on this machine.
         addresses = [*(addresses or [url]), url.iroh] if url.iroh else [*addresses, TUNNEL_PLACEHOLDER]
-        self.join_url = f"loscar://{','.join(addresses)}/{url.fingerprint}.{url.token}"
-
-    def record_main_job(self, *, is_active: bool) -> None:
-        """Save whether the main host has a job whose end no command has seen."""
-        self.record.is_active = is_active
-        self.record.write(self.run_dir)
+        return f"loscar://{','.join(addresses)}/{url.fingerprint}.{url.token}"
 
     def log_notice(self, host: str, text: str) -> None:
         """Record an event that asks for no action."""
