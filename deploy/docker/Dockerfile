@@ -63,6 +63,11 @@ ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
 RUN python requirements.py worker > requirements.txt \
     && python -m pip install --find-links /build \
         ${TORCH_INDEX_URL:+--extra-index-url "$TORCH_INDEX_URL"} -c constraints.txt -r requirements.txt
+# A build for GPUs has Triton, which compiles code at run time, even for some operations outside of `torch.compile`.
+RUN if ls -d /opt/loscar/lib/*/site-packages/triton; then \
+        headers=$(python -c 'import sys; print("python3-dev" * (sys.base_prefix == "/usr"))') \
+        && apt-get update && apt-get install --yes --no-install-recommends g++ $headers && rm -rf /var/lib/apt/lists/*; \
+    fi
 COPY --from=package /package /
 # A project's requirements, such as torchvision, must come from the same index as PyTorch.
 ENV TORCH_INDEX_URL=$TORCH_INDEX_URL LOSCAR_DATA_DIR=/var/lib/loscar/data

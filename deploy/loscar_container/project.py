@@ -93,6 +93,8 @@ class Project:
             ) from None
         os.chdir(self.root)
         os.environ.update(HOME=str(self.home), USER="loscar")  # PyTorch needs a user name for its cache.
+        # The compiler loads libraries from its cache, which by default is in /tmp. Docker forbids that on a tmpfs.
+        os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(self.home / ".cache/torchinductor"))
 
     def forget_containers(self) -> None:
         """Delete the markers of earlier containers, before all containers start again."""

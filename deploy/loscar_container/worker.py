@@ -31,6 +31,9 @@ SERVER_SETTINGS = ("local_steps", "sync_interval", "overlap_steps", "max_bandwid
 
 SCRIPT_NAME = re.compile(r"[\w./-]+\.py\b")
 
+GPU_PROBE = "import torch; torch.ones(1, device='cuda').add(1).item()"
+"""A build without kernels for the GPU can initialize CUDA, and fails only when it computes."""
+
 
 class Placement(Enum):
     """Where a worker runs its script. Scripts expect a directory of their own."""
@@ -201,8 +204,10 @@ class WorkerContainer:
             raise ConfigError(f"with a command, --device must be auto, cpu or cuda, got {args.device!r}")
         if args.device == "cpu":
             os.environ[VISIBLE_DEVICES] = ""
-        elif args.device == "cuda" and self._supervisor.run([self._python, "-c", "import torch; torch.cuda.init()"]):
-            raise ConfigError("PyTorch finds no GPU, but --device is cuda")
+        elif args.device == "cuda" and self._supervisor.run([self._python, "-c", GPU_PROBE]):
+            raise ConfigError("PyTorch finds no GPU that it can use, but --device is cuda").with_hint(
+                "give the container a GPU, and build its image with a TORCH_INDEX_URL that suits it (docs/compose.md)"
+            )
         self._settings.withhold("threads", "device")
 
     def _connect(self, shared_project: Project | None) -> None:

@@ -71,6 +71,23 @@ def test_server_image_is_small() -> None:
     assert 10_000_000 < sum(sizes) <= MAX_ADDED_BYTES
 
 
+def test_worker_with_a_build_for_gpus_can_compile_although_its_tmp_forbids_execution() -> None:
+    code = """
+import importlib.util, pathlib, sys
+from loscar_container.project import Project
+Project(pathlib.Path("/project"), None).enter()
+import torch
+if importlib.util.find_spec("triton") is None:
+    sys.exit("no Triton")
+print("sum:", torch.compile(lambda x: (x + 1).sum())(torch.ones(3)).item())
+"""
+    options = "--volume", "/project", "--entrypoint", "/opt/loscar/bin/python"
+    _, text = run(WORKER_IMAGE, "-c", code, options=options, timeout_s=500)
+    if "no Triton" in text:
+        pytest.skip("the image has PyTorch's build for CPUs")
+    assert "sum: 6.0" in text, text
+
+
 def test_images_have_a_non_root_user_and_the_server_has_a_health_check() -> None:
     for image in (SERVER_IMAGE, WORKER_IMAGE):
         assert inspect(image)["Config"]["User"] == "10001:10001"
