@@ -18,7 +18,7 @@ import torch
 from safetensors.torch import load_file
 
 from loscar_cli.run_dir.reader import read_statuses
-from loscar_core.errors import ConfigError, ConnectError, PortInUseError
+from loscar_core.errors import ConfigError, ConnectError, PortInUseError, ResourceError
 from loscar_server.checkpoint import read_checkpoint
 from tests.harness.paths import ROOT
 from tests.harness.processes.commands import Process, Processes, alive, descendants, wait_until
@@ -406,6 +406,33 @@ def test_own_seed_wins_and_processes_of_a_pool_draw_different_numbers(desktop: M
     launch = desktop.launch(command=(sys.executable, "draw.py"))
     launch.wait(WAIT_S)
     assert launch.out.split() == ["True", "4"]
+
+
+@pytest.mark.slow
+@pytest.mark.cold_start
+def test_script_may_train_in_a_fork_of_the_process_that_has_imported_pytorch(desktop: Machine) -> None:
+    (desktop.directory / "fork.py").write_text(
+        "import multiprocessing, runpy, sys\n"
+        "import loscar, torch\n"
+        "def train():\n"
+        "    with loscar.attach():\n"
+        "        runpy.run_path('train.py', run_name='__main__')\n"
+        "process = multiprocessing.get_context('fork').Process(target=train)\n"
+        "process.start(); process.join(); sys.exit(process.exitcode)\n"
+    )
+    launch = desktop.launch(command=(sys.executable, "fork.py", str(STEPS)))
+    expect_success(launch)
+    assert "the run's final model is in" in launch.err
+
+
+@pytest.mark.slow
+def test_run_is_saved_although_the_launcher_cannot_write_a_file(desktop: Machine, old_pc: Machine) -> None:
+    launch, _ = start_pair(desktop, old_pc)
+    (desktop.directory / ".loscar/run-1/main-worker-vacant").symlink_to("missing/file")
+    next(child for child in descendants(launch.pid) if child.pid != find_server(launch).pid).kill()
+    assert launch.wait(WAIT_S) == ResourceError.exit_code
+    assert "main-worker-vacant" in launch.err
+    assert list(desktop.directory.glob(".loscar/run-1/checkpoints/state-*"))
 
 
 @pytest.mark.parametrize(

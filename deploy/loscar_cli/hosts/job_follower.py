@@ -10,7 +10,7 @@ from pathlib import Path
 
 from loscar_cli.hosts.fleet_files import FleetFiles
 from loscar_cli.hosts.host_files import HostFiles
-from loscar_cli.hosts.remote.messages import JobReport, JobSpec, PollJob
+from loscar_cli.hosts.remote.messages import DescribeRun, JobReport, JobSpec, PollJob
 from loscar_cli.hosts.remote.workspace import FORWARDING_HINT, FULL_DISK_HINT, Workspace, is_full_disk
 from loscar_cli.hosts.ssh import SshSession
 from loscar_cli.launch.events import JobChanged, Poll
@@ -98,6 +98,8 @@ class JobFollower:
         dashboard_line = fleet.write_dashboard_link(addresses.get("dashboard_token", ""))
 
         self._is_forwarded, self._hides_server = True, not await session.can_reach(addresses["dashboard"])
+        if self._hides_server:  # The server may only have exited.
+            self._hides_server = (await session.call(DescribeRun(fleet.run_dir.name))).addresses is not None
         if self._hides_server:
             text = "SSH cannot forward a connection to the server, so `status`, `stop` and the dashboard fail here"
             self._warn(f"{text}; {FORWARDING_HINT}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from loscar_cli.hosts.transfers import Transfers
 from loscar_cli.launch.events import Connected, Done, Event, Failed, HostEvent, JobChanged, Operation, Order, Poll, Save
 from loscar_cli.launch.host_progress import HostProgress
 from loscar_cli.run_dir.reader import read_statuses
+from loscar_core.errors import LoscarError
 
 log = logging.getLogger("loscar")
 
@@ -90,7 +91,9 @@ class SshMachine:
             case Operation.FETCH:
                 await transfers.fetch_results(self._spec.launched_ns)
                 await transfers.fetch_run()
-                return Done(next(reversed(read_statuses(self._fleet.run_dir)), None))
+                with suppress(LoscarError):  # The files have arrived, and the command's report names a damaged one.
+                    return Done(next(reversed(read_statuses(self._fleet.run_dir)), None))
+                return Done()
             case Operation.CLEAN:
                 await self._session.call(RemoveJob())
                 await (transfers.clean_up_run(self._spec) if self._spec.is_main else transfers.fetch_results(0))

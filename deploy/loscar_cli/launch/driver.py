@@ -41,6 +41,7 @@ class Driver:
         self._machines = machines
         self._loop = asyncio.get_running_loop()
         self._exit: asyncio.Future[Exit] = self._loop.create_future()
+        self._error: OSError | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._table = Live(console=make_console(sys.stderr), auto_refresh=False, transient=True)
 
@@ -62,6 +63,8 @@ class Driver:
                     shown = lines
                     self._table.start()
                     self._table.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
+            if self._error is not None:
+                raise self._error
             return self._exit.result()
         finally:
             self._table.stop()
@@ -74,12 +77,18 @@ class Driver:
             return
         try:
             effects = self._launch.on_event(event, time.monotonic())
-            if self._table.is_started and not self._launch.table:
-                self._table.stop()
-            for effect in effects:
-                self._carry_out(effect)
         except Exception as error:  # The machine that has reported the event is not to blame.
             self._exit.set_exception(error)
+            return
+        if self._table.is_started and not self._launch.table:
+            self._table.stop()
+        for effect in effects:
+            try:
+                self._carry_out(effect)
+            except OSError as error:  # Even with a full disk, the jobs must stop and the server must save the run.
+                if self._error is None:
+                    self._error = error
+                    self.on_signal(signal.SIGTERM)
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:

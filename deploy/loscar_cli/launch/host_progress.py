@@ -90,6 +90,7 @@ class HostProgress:
         self.has_joined = self.has_trained = self.hides_server = False
         self.lost_s = self.ended_s = self.polled_s = -math.inf
         self._sent_s: float | None = None  # When the operation has begun whose reply is outstanding.
+        self._may_begin = False
         self._due_s = -math.inf
         self._backoff_s = MIN_BACKOFF_S
         self._num_further_jobs = 0  # In this session.
@@ -123,6 +124,8 @@ class HostProgress:
             return
         match reply:
             case _ if self.phase is HostPhase.CLEANING:  # The job's outcome does not depend on this operation.
+                if isinstance(reply, Failed) and self.is_main:
+                    yield self._warn(f"it may keep the run's working files ({reply.cause})")
                 yield from self._fail(*self.job.error, now_s=now_s) if self.job.error else self.end(now_s)
             case Failed(is_connection_lost=True) if self.phase is not HostPhase.CONNECTING:
                 yield from self._on_outage(reply, now_s)
@@ -175,7 +178,8 @@ class HostProgress:
             return
         is_lost = job.phase == "lost" or (self.failure and self.failure.exit_code == ServerLostError.exit_code)
         if is_alive:
-            self._due_s = now_s + (POLL_INTERVAL_S if self.has_joined else START_POLL_INTERVAL_S)
+            has_begun = self.has_joined or self.hides_server or (self._may_begin and not self.is_main)
+            self._due_s = now_s + (POLL_INTERVAL_S if has_begun else START_POLL_INTERVAL_S)
         elif is_lost:
             self.phase, self._is_further_job = HostPhase.RESTARTING, True
         elif (self.reason or job.error) and not (self._was_watched or self.is_main):
@@ -216,7 +220,7 @@ class HostProgress:
                 return
             event = "was stopped by an outage" if self.phase is HostPhase.RESTARTING else "had failed"
             yield self._warn(f"its worker {event}; starting it again")
-        self._sent_s = now_s
+        self._sent_s, self._may_begin = now_s, may_begin
         order = Poll(may_begin, stop=demand is Demand.STOP) if self.phase is HostPhase.RUNNING else self.phase.value
         yield Perform(self.name, Operation.CONNECT if self.outage else order)
 

@@ -54,16 +54,16 @@ class LocalMachine:
         """
         driver = Driver(launch, {LOCAL: self, **hosts})
         with self.workers.started(seed, on_signal=driver.on_signal):
+            self._start("server", self._serve())
             outcome = await driver.run()
             # A signal for the whole process group also ends a server that is still starting.
-            for task in self._tasks.values() if outcome.run or not self.workers.stop_signal else ():
+            for task in self._tasks.values() if "status" in self._tasks or not self.workers.stop_signal else ():
                 if not task.cancelled():
                     task.result()
         return outcome
 
     async def run(self, report: Callable[[Event], None]) -> None:
         self._report = report
-        self._start("server", self._serve())
         try:
             while True:
                 self._observe()

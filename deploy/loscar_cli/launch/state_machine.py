@@ -119,7 +119,10 @@ class Launch:
     def on_event(self, event: Event, now_s: float) -> list[Effect]:
         """Return the effects of an event, in the order in which they must begin. No event may follow `Exit`."""
         self._now_s = now_s
-        effects = [*self._record(event), *self._update_statuses()]
+        effects = list(self._record(event))
+        if isinstance(event, HostEvent) and isinstance(event.reply, str):  # A copy reports each of its files.
+            return effects
+        effects += self._update_statuses()
         phase = None
         while self.phase is not phase:
             phase = self.phase
@@ -330,7 +333,9 @@ class Launch:
         if self._is_local:
             if self._local.has_failed or self._local.early_status or self._local.exit_status is not None:
                 self._enter(Phase.SERVING)
-        elif self._is_stopping or self._have_jobs_ended:
+            return
+        is_cut_off = self._is_server_gone and all(host.outage for host in self._list_running())
+        if self._is_stopping or self._have_jobs_ended or is_cut_off or (self.main is None and self._is_finished):
             self._enter(Phase.FINISHING)
         elif self._detaches and (self._must_leave or self.main is None or self.main.phase is HostPhase.RUNNING):
             self._enter(Phase.DETACHING)

@@ -14,7 +14,7 @@ def migrate_workspace(root: Path) -> None:
     """Bring a workspace of a known format up to date. The commands of its jobs migrate the runs in it.
 
     Raises:
-        OSError: If a file is damaged or cannot be written.
+        OSError: If a file cannot be written.
     """
     # Format 2 records only the directory of the latest run, and treats all originals as copies.
     last_run, last_launch = root / "last-run.json", root / "last-launch.json"
@@ -24,13 +24,19 @@ def migrate_workspace(root: Path) -> None:
         with suppress(ValueError):  # Without this record, the next launch only copies more files.
             launch = {"run_dir": json.loads(last_run.read_bytes()), "launched_ns": last_run.stat().st_mtime_ns}
             replace_synced(last_launch, json.dumps(launch).encode())
+    record_format(root)
 
-    # Up to format 6, each part of the manifest has its own file, and a file has only one copy.
+
+def migrate_manifest(root: Path) -> None:
+    """Merge the files that have the manifest's parts up to format 6. Raises OSError.
+
+    This happens only when a launch needs the manifest, because a command or a job of an earlier release may still be
+    using these files.
+    """
     files = [file for name in ("originals", "copies", "baseline") if (file := root / f"{name}.json").exists()]
     parts = {file.stem: _read(file) for file in files}
     if "copies" in parts:
         parts["copies"] = {path: [stamp] for path, stamp in parts["copies"].items()}
-    record_format(root)  # An earlier release would overlook the unfetched results from now on.
     if parts:
         present = {name: part for name, part in _read(root / "manifest.json").items() if part is not None}
         replace_synced(root / "manifest.json", json.dumps(parts | present).encode())

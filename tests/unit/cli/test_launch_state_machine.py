@@ -269,3 +269,16 @@ def test_added_host_does_not_wait_forever_for_a_server_that_is_gone(lifetime_s: 
     world = World(Host("a"))
     assert world.run(lambda: world.server.end(lifetime_s, 1, delay_s=0), only_adds=True).error is not None
     assert world.hosts["a"].job is None
+
+
+@pytest.mark.parametrize("is_server_gone", [False, True])
+def test_command_that_only_adds_does_not_wait_forever_for_a_host_that_is_gone(is_server_gone: bool) -> None:
+    world = World(Host("a"))
+
+    def vanish() -> None:
+        world.cut_off(world.hosts["a"], math.inf)
+        world.server.end(world.now_s if is_server_gone else math.inf, 1)
+
+    outcome = world.run(once(lambda: world.launch.phase is Phase.TRAINING, vanish), only_adds=True)
+    assert (outcome.error is not None) == is_server_gone
+    assert "a is unreachable" in "".join(world.lines)

@@ -106,11 +106,13 @@ def test_workspace_of_format_6_keeps_its_copies_and_its_unfetched_results(host: 
     write("train.py", "laptop", host.project)
     before = json.dumps(list_files(host.project))
     write("originals.json copies.json", before, host.root)
-    host.agent.answer(messages.Open(str(host.root)))
+    assert host.make_room("train.py").move_aside == []
 
     # The job of that release was still installing when this one attached to it.
     write("baseline.json", before, host.root)
     write("out/model.pt", "result", host.project)
+    host.agent.answer(messages.Open(str(host.root)))
+    assert (host.root / "baseline.json").exists(), "`loscar status` must leave the file to a launch that is attached"
     assert host.make_room().fetch == ["out/model.pt"]
     assert [path.name for path in host.root.glob("*.json")] == [Workspace(host.root).manifest.name]
     host.end_job()
@@ -120,7 +122,7 @@ def test_workspace_of_format_6_keeps_its_copies_and_its_unfetched_results(host: 
 def test_damaged_list_of_format_6_is_refused_and_kept(host: Host) -> None:
     write("baseline.json", '{"train', host.root)
     with pytest.raises(OSError, match=r"baseline\.json is damaged"):
-        host.agent.answer(messages.Open(str(host.root)))
+        host.make_room()
     assert (host.root / "baseline.json").exists()
 
 

@@ -6,6 +6,7 @@ import fcntl
 import os
 import shutil
 import signal
+import socket
 import sys
 import traceback
 from contextlib import suppress
@@ -51,7 +52,6 @@ class Agent:
             case messages.Open(directory):
                 return self._open(Workspace(Path(directory).expanduser().resolve()))
             case messages.ListProject(paths):
-                migrate_workspace(self._workspace.root)  # An earlier release's job may have added its baseline.
                 manifest = self._workspace.read_manifest()
                 return manifest, self._workspace.list_project([*paths, *manifest.originals])
             case messages.Rearrange():
@@ -96,10 +96,11 @@ class Agent:
 
     def _describe_run(self, run_dir: Path) -> messages.RunFiles:
         is_finished = (run_dir / "summary.json").exists()
+        addresses = read_json(self._workspace.addresses) if self._is_job_alive() else None
         return messages.RunFiles(
             paths=list(list_files(run_dir)) if run_dir.exists() else [],
             last_status=(run_dir / "metrics.jsonl").read_text().split("\n")[-2] if is_finished else "",
-            addresses=read_json(self._workspace.addresses) if self._is_job_alive() else None,
+            addresses=addresses if addresses and _is_listening(addresses["dashboard"]) else None,
         )
 
     def _free_run_name(self, name: str) -> str | None:
@@ -222,6 +223,13 @@ class Agent:
                 return self._keep(self._workspace.job)
             shutil.rmtree(self._workspace.job, ignore_errors=True)
             return None
+
+
+def _is_listening(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), timeout=LEASE_S):
+        return True
+    return False
 
 
 def _remove_run_files(run_dir: Path, paths: list[str]) -> None:

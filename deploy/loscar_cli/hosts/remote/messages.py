@@ -110,7 +110,10 @@ class Rearrange(Request[str | None]):
 
 @dataclass
 class RunFiles:
-    """A run whose server belongs to the host. `last_status` is empty unless the run has finished."""
+    """A run whose server belongs to the host. `last_status` is empty unless it has finished.
+
+    It has `addresses` only while that server listens.
+    """
 
     paths: list[str]
     last_status: str

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_proto.formats.version import replace_synced
+from loscar_proto.migration.workspaces import migrate_manifest
 
 LEASE_S = 120
 """Without a message from the launcher for this many seconds, an agent exits, as does a job that is still preparing."""
@@ -101,6 +102,7 @@ class Workspace:
         self.outputs = self.job / "stdout", self.job / "stderr", self.job / "messages"
 
     def read_manifest(self) -> Manifest:
+        migrate_manifest(self.root)
         return Manifest(**read_json(self.manifest, {}))
 
     def list_project(self, paths: Iterable[str]) -> dict[str, FileStamp]:

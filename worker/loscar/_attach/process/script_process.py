@@ -165,6 +165,8 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
+        if self._report.pid != os.getpid():  # The script trains in a fork of the process that has imported PyTorch.
+            self._report = Report()
         self._report.is_joining = True
         self._report.write(self._report_dir)
         while Orders.read(self._report_dir).is_held:
