@@ -32,7 +32,7 @@ from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
-from loscar_core.server.coordination.link_verdict import harmless_rate
+from loscar_core.server.coordination.link_verdict import expects_question, harmless_rate
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -329,6 +329,8 @@ class ParameterService:
             if linger_skipped:
                 self._apply_effects(self.machine.end_late_deliveries(self._finished_s, self.clock()))
             await self.streams.wait_until_empty(DELIVERY_POLL_INTERVAL_S)
+        while expects_question(self.machine, self.clock()):  # noqa: ASYNC110
+            await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
         if linger_skipped and self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
             await asyncio.sleep(max(0.0, self._finished_s + MAX_STATUS_POLL_INTERVAL_S - self.clock()))
         # The download of a large model can take longer than `--linger`.

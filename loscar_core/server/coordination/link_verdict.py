@@ -56,6 +56,9 @@ CHANGE_FACTOR = 2.0
 READMISSION_DELAY_S = 30.0
 """Wait that each further dismissal adds, because a link that allows short bursts looks fast to every probe."""
 
+MAX_QUESTION_GAP_S = 10.0
+"""Time by which a waiting worker's next measurement may delay its questions, which share its slow link."""
+
 MIN_TIMED_MICRO_BATCHES = 3
 """Number of micro-batches after its first step from which a loop reports its measured speed."""
 
@@ -134,10 +137,17 @@ def judge(server: ServerState, incarnation: bytes, probed: LinkSpeed) -> Verdict
         record.speed, record.is_admitted = speed, True
         _set_participation(server, record, choice)
     elif server.phase is ServerPhase.FINISHED:
+        record.asked_s = None
         raise SlowLinkError(f"the run has ended without worker {record.name}, whose connection is too slow for it")
     elif measured.outlook is not None and not record.obstacle:
         _warn(server, record, f"worker {record.name} gets no work, because {_explain(server, measured, speed)}")
     return Verdict(record.is_admitted, record.obstacle)
+
+
+def expects_question(server: ServerState, now: float) -> bool:
+    """Return whether a waiting worker will soon ask again, and so learn that the run has ended without it."""
+    asked_times = (record.asked_s for record in server.links.values() if not record.is_admitted)
+    return any(asked_s is not None and now < asked_s + MAX_QUESTION_GAP_S for asked_s in asked_times)
 
 
 def _measure_newcomer(server: ServerState, record: LinkRecord, speed: LinkSpeed) -> Measurements:

@@ -168,8 +168,12 @@ def test_waiting_worker_delays_neither_the_start_nor_the_end() -> None:
     run.report(1, 10, range(10), has_ended=True)
     for _ in ("open round", "final round"):
         run.contribute(1)
+    # The server stays until it has told the worker, unless that has stopped asking.
+    assert link_verdict.expects_question(run.machine, run.now)
+    assert not link_verdict.expects_question(run.machine, run.now + link_verdict.MAX_QUESTION_GAP_S)
     with pytest.raises(SlowLinkError):
         run.ask(SLOW)
+    assert not link_verdict.expects_question(run.machine, run.now)
 
 
 def test_waiting_worker_may_ask_again_after_the_main_worker_has_left_before_the_start() -> None:
