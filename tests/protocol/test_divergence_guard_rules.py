@@ -263,6 +263,17 @@ def test_loss_of_a_single_batch_is_no_standard_for_a_quarantine() -> None:
     assert checker.verdict("b") is guard.Verdict.DEFER
 
 
+@pytest.mark.parametrize(("step_size", "verdict"), [(1.0, guard.Verdict.ACCEPT), (5.0, guard.Verdict.DISCARD)])
+def test_first_update_may_be_as_large_as_the_sum_of_its_steps(step_size: float, verdict: guard.Verdict) -> None:
+    """Adam's first steps all point one way. The loss of the first batch, which both workers have, was low by chance."""
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    for name, steps, loss in (("a", 1, None), ("b", 21, 0.17)):
+        chunk = Contribution(1, 1, 0, b"", 0, total_steps=steps, update_steps=steps, loss=loss, first_loss=0.02)
+        checker.on_contribution(name, name.encode(), chunk)
+    checker.check_updates({"a": 1.0, "b": 21 * step_size}, 2, 1.0, is_last=False)
+    assert checker.verdict("b") is verdict
+
+
 @pytest.mark.parametrize(("loss", "is_harmful"), [(1.0, False), (50.0, True), (None, True)])
 def test_large_first_step_waits_for_the_loss_of_the_second(loss: float | None, is_harmful: bool) -> None:
     """A plain loop joins after its first backward pass, so its first update comes without a loss."""

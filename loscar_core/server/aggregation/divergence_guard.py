@@ -278,6 +278,9 @@ class DivergenceGuard:
         if 0 < worker.latest.samples_per_step < peer.latest.samples_per_step:
             # Smaller batches have noisier gradients and losses, and they get less weight in the average.
             ratio *= math.sqrt(worker.latest.samples_per_step / peer.latest.samples_per_step)
+        if 0 < peer.steps < min(LOSS_WINDOW_STEPS, worker.latest.update_steps):
+            # Noise does not dominate a model's first steps, so their sum grows with their number and not with its root.
+            ratio *= math.sqrt(peer.steps / min(worker.latest.update_steps, NEWCOMER_STEPS))
         min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
         if worker.quarantine_steps is not None:
             worker.data_change.record_loss(worker.latest.loss, is_in_trial=worker.verdict is Verdict.DEFER)
