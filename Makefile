@@ -137,7 +137,7 @@ test-extra: $(needs.$(NAME)) ## Run the suite NAME=..., or list the suites.
 # Everything that an ordinary Linux machine can test. Without an engine, container tests are skipped.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
-test-all: test $(needs.slow) ## Run all tests, which takes an hour and a half on two cores.
+test-all: test $(needs.slow) ## Run all tests, which takes over two hours on two cores.
 	$(PYTEST) -m "(extended or slow) and not long" --ignore tests/protocol $(ARGS)
 	$(MAKE) --no-print-directory --jobs 2 containers-half simulations-half
 

@@ -94,7 +94,7 @@ def test_generated_script_that_is_stopped_at_random_steps_writes_the_same_files(
 @pytest.mark.parametrize(
     "stops",
     [
-        pytest.param([f"step:{5 * EPOCH_STEPS}:SIGINT"], marks=pytest.mark.ci, id="before an evaluation"),
+        pytest.param([f"step:{5 * EPOCH_STEPS}:SIGINT"], id="before an evaluation"),
         pytest.param(["epoch:4:SIGINT"], id="in an evaluation"),
         pytest.param(["step:2:SIGINT", "step:4:SIGKILL"], id="in the first steps"),
         pytest.param(["step:20:SIGINT", "step:50:error", "step:30:SIGINT"], id="while it repeats steps"),

@@ -33,13 +33,14 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start_method", "number"),
     [
         ("forkserver", signal.SIGTERM),
-        pytest.param("forkserver", signal.SIGINT, marks=pytest.mark.slow),
-        pytest.param("spawn", signal.SIGINT, marks=pytest.mark.slow),
-        pytest.param("fork", signal.SIGTERM, marks=pytest.mark.slow),
+        ("forkserver", signal.SIGINT),
+        ("spawn", signal.SIGINT),
+        ("fork", signal.SIGTERM),
     ],
 )
 def test_signal_to_the_group_pauses_exactly_and_leaves_no_process(

@@ -44,6 +44,7 @@ def test_server_resuming_a_finished_run_serves_its_model(processes: Processes, t
     assert (tmp_path / "fetched.safetensors").read_bytes() == (tmp_path / "model.safetensors").read_bytes()
 
 
+@pytest.mark.slow
 def test_late_worker_gets_the_final_model_by_run_name(processes: Processes, tmp_path: Path) -> None:
     """Without `--run-name`, the worker is assumed to want a new run, and fails."""
     deployment, late = Deployment(processes), tmp_path / "late.safetensors"

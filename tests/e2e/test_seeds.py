@@ -56,6 +56,7 @@ def project(processes: Processes, tmp_path: Path) -> Project:
     return Project(processes, tmp_path / "project")
 
 
+@pytest.mark.slow
 def test_new_run_draws_another_seed_and_a_continued_run_keeps_its_seed(project: Project) -> None:
     [draws] = project.launch(status=130, PAUSE="1")
     assert not project.launch("--run-name", "run-1", "--seed", "7", status=ConfigError.exit_code)

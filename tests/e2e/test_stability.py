@@ -28,7 +28,6 @@ def test_second_machine_does_not_harm_a_script_with_a_high_rate(
     assert together["loss"] <= 1.05 * alone
 
 
-@pytest.mark.ci
 def test_real_run_agrees_with_its_simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At this low rate, the loss shows how far the run has moved the model, and has little noise."""
     monkeypatch.setenv("PYTHONPATH", os.environ["PYTHONPATH"])

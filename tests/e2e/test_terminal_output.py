@@ -84,6 +84,7 @@ def test_ordinary_run_prints_only_key_facts_and_logs_the_details(processes: Proc
     assert details.count("micro-batches: 200 trained") == details.count("Method: loscar") == 1
 
 
+@pytest.mark.slow
 def test_resumed_run_adds_only_when_its_output_counts_again(processes: Processes, tmp_path: Path) -> None:
     assert launch(processes, tmp_path, PAUSE="1").wait() == 128 + signal.SIGINT
 

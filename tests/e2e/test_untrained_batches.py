@@ -79,7 +79,8 @@ def assert_all_trained(pair: Pair) -> None:
     assert max(pair.trained - ALL_BATCHES, default=0) < PER_STEP
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_machine_that_leaves_finishes_its_batches(number: signal.Signals, processes: Processes, tmp_path: Path) -> None:
     pair = Pair(processes, tmp_path)
     pair.stop("other", number)
@@ -117,6 +118,7 @@ def test_pause_saves_all_batches_up_to_one_step(
     assert "never trained" not in resumed.err
 
 
+@pytest.mark.slow
 def test_restart_of_a_crashed_machine_trains_the_batches_that_the_other_has_skipped(
     processes: Processes, tmp_path: Path
 ) -> None:

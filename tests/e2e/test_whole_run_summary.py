@@ -25,6 +25,7 @@ def wait_for_account(main: Machine, *machines: Machine) -> None:
     wait_until(is_current, "the accounts are written")
 
 
+@pytest.mark.slow
 def test_steps_cover_the_run_before_its_pause(processes: Processes, tmp_path: Path) -> None:
     main = Machine(processes, tmp_path / "main")
     main.allow(25)

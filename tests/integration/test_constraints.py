@@ -100,6 +100,7 @@ def test_loop_that_ends_before_its_run_keeps_its_mask_its_clamp_and_its_norms(pr
     train_two(processes, train, "--duration", "1h", "--local-steps", "4")
 
 
+@pytest.mark.slow
 def test_projection_keeps_the_global_model_within_the_bounds(processes: Processes) -> None:
     """No training step follows the final round or the start of `global_model()`."""
 

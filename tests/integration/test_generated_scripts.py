@@ -25,8 +25,9 @@ VERDICTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.ci
-@pytest.mark.parametrize("script_id", VERDICTS)
+@pytest.mark.parametrize(
+    "script_id", [pytest.param(name, marks=[pytest.mark.ci] * (index % 2 == 0)) for index, name in enumerate(VERDICTS)]
+)
 def test_two_workers_see_and_train_what_the_lone_script_does(script_id: str, tmp_path: Path) -> None:
     verdict, detail = run_combination(Combination.from_id(script_id), tmp_path)
     assert verdict is VERDICTS[script_id], detail

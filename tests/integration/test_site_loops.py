@@ -44,10 +44,9 @@ torch.save(model.state_dict(), f"site-{sys.argv[1]}.pt")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "loop", ["for _ in range(500):", pytest.param("while step < 1200:", marks=pytest.mark.slow)], ids=["for", "while"]
-)
+@pytest.mark.parametrize("loop", ["for _ in range(500):", "while step < 1200:"], ids=["for", "while"])
 def test_faster_site_is_remembered_and_uses_the_final_model(processes: Processes, tmp_path: Path, loop: str) -> None:
     (tmp_path / "site_script.py").write_text(SITE.replace("LOOP", loop))
     server = processes.server("--min-workers", "2")
@@ -87,6 +86,7 @@ for derived in (average, best):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_average_and_best_model_of_a_site_know_the_other_site_s_classes(processes: Processes, tmp_path: Path) -> None:
     (tmp_path / "site_script.py").write_text(SITE.partition("LOOP")[0] + DERIVING_SITE)

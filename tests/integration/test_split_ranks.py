@@ -53,7 +53,7 @@ def count_repeated_samples(directory: Path) -> int:
 @pytest.mark.parametrize(
     "sites",
     [
-        pytest.param([("fsdp", 2), ("plain", 1, "accumulates")], marks=pytest.mark.ci),
+        [("fsdp", 2), ("plain", 1, "accumulates")],
         [("fsdp", 3, "accumulates", "skips_updates"), ("ddp", 2, "skips_updates")],
         [("ddp", 2, "accumulates", "two_optimizers"), ("hsdp", 4, "two_optimizers")],
         [("fsdp", 2, "reads_ahead"), ("ddp", 2, "reads_ahead")],

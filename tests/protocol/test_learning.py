@@ -14,7 +14,7 @@ from torch.optim import SGD, Optimizer
 from benchmarks import _tables
 from benchmarks.learning import _scripts, estimated_speedup, rare_averages
 from benchmarks.learning._simulation import simulate, train_data_parallel
-from benchmarks.learning.regression import CASES, LONG_CASE
+from benchmarks.learning.regression import CASES
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.server.equal_loss import CALIBRATION
 
@@ -34,7 +34,7 @@ def make_demanding_recipe() -> _scripts.Recipe:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)  # The long case computes for over a minute on an idle core.
-@pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.ci] * (case != LONG_CASE)) for case in CASES])
+@pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.ci] * ("four" in case)) for case in CASES])
 def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: str) -> None:
     record = _tables.load("regression")
     losses = record["losses"][case]

@@ -40,7 +40,10 @@ def list_checkpoints(directory: Path) -> list[Path]:
     return sorted(directory.glob("state-*.safetensors"))
 
 
-@pytest.mark.parametrize("version", LAUNCH_FORMATS)
+@pytest.mark.parametrize(
+    "version",
+    [pytest.param(each, marks=[pytest.mark.slow] * (3 < each < FORMAT_VERSION)) for each in LAUNCH_FORMATS],
+)
 def test_paused_run_ends_like_the_one_that_was_not_paused(version: int, processes: Processes, tmp_path: Path) -> None:
     project = unpack(version, "laptop/local", tmp_path / "project")
     first_epoch = (project / "epoch-0.pt").read_bytes()
