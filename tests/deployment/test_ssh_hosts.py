@@ -92,7 +92,10 @@ def wait_for_batches(host: Machine) -> None:
 
 
 def wait_until_idle(*machines: Machine, deadline_s: float = 20.0) -> None:
-    wait_until(lambda: not any(machine.list_user_processes() for machine in machines), "all processes end", deadline_s)
+    def list_commands() -> list[str]:
+        return [command for machine in machines for command in machine.list_user_processes().values()]
+
+    wait_until(lambda: not list_commands(), lambda: f"these processes end: {list_commands()}", deadline_s)
 
 
 @pytest.mark.ci
@@ -448,6 +451,8 @@ def test_nat_connects_a_host_without_the_laptop(hosts: SshHosts, processes: Proc
     assert "tunnel" not in output + read_notices(hosts)
     assert json.loads((hosts.router.workspace / "last-launch.json").read_text())["extras"] == "worker,nat"
 
+    # The laptop's last packets may still be on their way. Without them, sshd would keep its session for hours.
+    wait_until(lambda: "sshd" not in str(hosts.gpu1.list_user_processes().values()), "the SSH session ends")
     hosts.network.cut_off.add(hosts.laptop.address)
     wait_for_batches(hosts.router)
     speed_up(hosts.gpu1, hosts.router)
