@@ -51,6 +51,9 @@ MIN_FRACTION_OF_PEAK_SIZE = 0.25
 NEWCOMER_STEPS = 2 * TRIAL_STEPS
 """A worker with fewer steps may be warming up, so its updates are no standard for those of a much older worker."""
 
+MAX_ALIGNED_STEPS = 64
+"""So many first steps of a model may point one way, so that their sum grows with their number and not with its root."""
+
 SETTLING_STEPS = 4 * TRIAL_STEPS
 """For this many steps after another site's arrival, a worker's optimizer and drift correction adapt to the new data."""
 
@@ -279,8 +282,7 @@ class DivergenceGuard:
             # Smaller batches have noisier gradients and losses, and they get less weight in the average.
             ratio *= math.sqrt(worker.latest.samples_per_step / peer.latest.samples_per_step)
         if 0 < peer.steps < min(LOSS_WINDOW_STEPS, worker.latest.update_steps):
-            # Noise does not dominate a model's first steps, so their sum grows with their number and not with its root.
-            ratio *= math.sqrt(peer.steps / min(worker.latest.update_steps, NEWCOMER_STEPS))
+            ratio *= math.sqrt(peer.steps / min(worker.latest.update_steps, MAX_ALIGNED_STEPS))
         min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
         if worker.quarantine_steps is not None:
             worker.data_change.record_loss(worker.latest.loss, is_in_trial=worker.verdict is Verdict.DEFER)
