@@ -87,12 +87,14 @@ SLOW_TIMEOUT_S = 600
 EXTENDED_DIRECTORIES = ("integration", "e2e")
 """Directories whose tests need real servers or processes. `make test` runs only those that are marked `smoke`."""
 
-ROTATION_FRACTION = 0.004
-"""Fraction of the slow tests that `--rotation` selects in addition to those marked `ci`."""
+ROTATION_FRACTIONS = {"slow": 0.004, "extended": 0.25}
+"""Fraction of the tests with each mark that `--rotation` selects, beside those marked `ci`. The first mark counts."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "of the slow tests, run only those marked `ci`, and a share of the others that this text selects"
+    text = (
+        "of the extended and slow tests, run only those marked `ci`, and a share of the others that this text selects"
+    )
     parser.addoption("--rotation", metavar="COMMIT", help=text)
 
 
@@ -107,9 +109,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     commit = config.getoption("--rotation")
 
     def is_selected(item: pytest.Item) -> bool:
-        if item.get_closest_marker("ci") or not item.get_closest_marker("slow"):
-            return True
-        return random.Random(commit + item.nodeid).random() < ROTATION_FRACTION
+        fraction = next((part for mark, part in ROTATION_FRACTIONS.items() if item.get_closest_marker(mark)), 1)
+        return bool(item.get_closest_marker("ci")) or random.Random(commit + item.nodeid).random() < fraction
 
     if commit is not None:
         config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
