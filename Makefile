@@ -106,7 +106,7 @@ endef
 needs.hosts := $(VENV)/test.stamp
 define suite.hosts
 $(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/worker.stamp
-$(BIN)/python -m pytest tests/deployment/test_ssh_hosts.py $(ARGS)
+$(BIN)/python -m pytest tests/deployment/test_ssh_hosts.py tests/deployment/test_ssh_runs.py $(ARGS)
 endef
 
 # The worker patches private interfaces of Python and PyTorch, so their oldest supported versions are tested too.

@@ -92,6 +92,7 @@ nav:
       - Train on different data: split-data.md
       - Write a training loop: training-loop.md
       - Manage a run: runs.md
+      - Work with many runs: many-runs.md
       - Monitor a run: monitoring.md
       - Launch over SSH: hosts.md
       - Connect machines: networking.md
@@ -113,16 +114,23 @@ nav:
           - reference/cli/index.md
           - loscar launch: reference/cli/launch.md
           - loscar join: reference/cli/join.md
+          - loscar runs: reference/cli/runs.md
           - loscar status: reference/cli/status.md
           - loscar logs: reference/cli/logs.md
-          - loscar fetch: reference/cli/fetch.md
+          - loscar attach: reference/cli/attach.md
+          - loscar pause: reference/cli/pause.md
+          - loscar resume: reference/cli/resume.md
           - loscar stop: reference/cli/stop.md
+          - loscar fetch: reference/cli/fetch.md
+          - loscar report: reference/cli/report.md
+          - loscar rm: reference/cli/rm.md
+          - loscar hosts: reference/cli/hosts.md
+          - loscar clean: reference/cli/clean.md
           - loscar server: reference/cli/server.md
           - loscar doctor: reference/cli/doctor.md
           - loscar invite: reference/cli/invite.md
           - loscar run: reference/cli/run.md
           - loscar compare: reference/cli/compare.md
-          - loscar report: reference/cli/report.md
           - loscar simulate: reference/cli/simulate.md
           - loscar loadtest: reference/cli/loadtest.md
           - loscar evaluate: reference/cli/evaluate.md

@@ -19,6 +19,10 @@ from loscar_core.errors import ConfigError
 PREFIX = "LOSCAR_"
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
+INTERNAL_OPTIONS = frozenset(
+    {"help", "exit_with_parent", "failure_dir", "unattended", "muted", "training", "copied_workspace", "copy_dir"}
+)
+
 MIN_MISSPELLING_SIMILARITY = 0.85
 """The variables of other commands and of deployments are less similar than this to every option."""
 
@@ -31,11 +35,7 @@ def to_variable(name: str) -> str:
 def list_options(parser: ArgumentParser) -> dict[str, Action]:
     """Return the options of a command that a variable can set, by name."""
     actions = (action for action in parser._actions if action.option_strings)
-    return {
-        action.dest: action
-        for action in actions
-        if action.dest not in ("help", "exit_with_parent", "failure_dir", "unattended", "muted")
-    }
+    return {action.dest: action for action in actions if action.dest not in INTERNAL_OPTIONS}
 
 
 def read_environment(parser: ArgumentParser, arguments: Sequence[str]) -> dict[str, Any]:
@@ -64,7 +64,7 @@ def reject_misspellings(names: Collection[str]) -> None:
     for variable, text in os.environ.items():
         name = variable.removeprefix(PREFIX).lower()
         if variable.startswith(PREFIX) and text and name not in names:
-            for match in get_close_matches(name, names, 1, MIN_MISSPELLING_SIMILARITY):
+            for match in get_close_matches(name, set(names) - INTERNAL_OPTIONS, 1, MIN_MISSPELLING_SIMILARITY):
                 raise ConfigError(f"{variable} sets no option (did you mean {to_variable(match)}?)").with_hint(
                     "correct its name, or unset it"
                 )

@@ -23,7 +23,7 @@ _COMMON_GUESSES = {
     "--delay": "--link",
 }
 """Maps option names that users know from other programs to the corresponding option."""
-_COMMAND_GUESSES = {"worker": "join", "train": "launch", "start": "launch"}
+_COMMAND_GUESSES = {"worker": "join", "train": "launch", "start": "launch", "ls": "runs", "list": "runs", "ps": "runs"}
 
 _MAIN_HELP = """\
 {description}

@@ -40,11 +40,16 @@ class TextFormatter(logging.Formatter):
 
 
 def _to_display(line: str) -> str:
-    """Return a line with the user's paths, and with escape sequences in place of unprintable characters."""
+    """Return an escaped line with the user's paths."""
     old, _, new = os.environ.get(PATH_MAP_ENV_VAR, "").partition("=")
     if old:
         line = line.replace(f" {old}/", f" {os.path.join(new, '')}")
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in line)
+    return escape(line)
+
+
+def escape(text: str) -> str:
+    """Return a text with escape sequences in place of its unprintable characters."""
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 class WarningRelay(logging.Handler):

@@ -71,3 +71,9 @@ def discard_stdout() -> None:
     """Redirect standard output to the null device, so that Python's flush at exit does not fail again."""
     with contextlib.suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def confirm(question: str) -> bool:
+    """Ask on standard error, and return whether the next line of the input says yes. An empty input means no."""
+    print(f"{question} [y/N] ", end="" if sys.stdin.isatty() else "\n", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")

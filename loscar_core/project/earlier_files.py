@@ -6,10 +6,14 @@ backups before it starts. Once it has caught up, its numbered files get their tr
 backups that have proved unnecessary are deleted.
 
 A result is a file that was written while the script was training, which excludes the data that it has prepared before.
+
+A restarted command also skips through its finished trainings. Their files get their content back when it reaches its
+*boundary* again, which is the first step of its latest training, or the start of any later Python process.
 """
 
 from __future__ import annotations
 
+import filecmp
 import json
 import logging
 import math
@@ -27,12 +31,14 @@ from uuid import uuid4
 import psutil
 
 from loscar_core.errors import ResourceError
-from loscar_core.project.saved_files import detach_saved_files
+from loscar_core.project.saved_files import MAX_COPIED_BYTES, detach_saved_files, read_status
 from loscar_core.project.script_report import OUTPUT_DIRS_FILE
+from loscar_core.project.trainings import BOUNDARY_FILE, REPLAY_MARKER, SCRIPT_PENDING_FILE
 from loscar_core.project.used_files import BACKUP_DIR, REMOVED, SEVERAL_STEPS, TOOL_DIRECTORIES, UsedFiles, format_names
-from loscar_core.system.atomic_files import write_json
+from loscar_core.system.atomic_files import write_atomic, write_json
 from loscar_core.system.claims import claiming
 from loscar_core.system.file_search import find_modification_times
+from loscar_core.system.processes import list_related_processes, list_written_files
 
 log = logging.getLogger("loscar")
 
@@ -48,6 +54,9 @@ HEARTBEAT_INTERVAL_S, MAX_HEARTBEAT_AGE_S = 1.0, 3.0
 MANIFEST_FILE, SKIPPING_MARKER, CAUGHT_UP_MARKER = ".loscar-names.json", ".loscar-skipping", ".loscar-caught-up"
 """Files among the backups. They list the backups' names, and mark the beginning and the end of the skipping."""
 
+JOINING = "joining"
+"""Stands in `BOUNDARY_FILE` for a training's first step, in place of the key of a process."""
+
 
 class _Backup(NamedTuple):
     """The real path of a result, and the path of its earlier content."""
@@ -62,10 +71,11 @@ def record_training_start(state_dir: Path) -> None:
     with suppress(OSError):
         starts = find_modification_times(state_dir.parent, f"state-*/{TRAINING_MARKER}*")
         (state_dir / f"{TRAINING_MARKER}{uuid4().hex[:8]}").touch()
-        for marker in starts:
-            # The state directory may be the user's own, with a file such as state-a/training-log.
-            if marker.parent != state_dir and re.fullmatch(f"{TRAINING_MARKER}[0-9a-f]{{1,8}}", marker.name):
-                marker.unlink(missing_ok=True)
+        if not (state_dir.parent / BOUNDARY_FILE).exists():  # Otherwise the other runs are this command's too.
+            for marker in starts:
+                # The state directory may be the user's own, with a file such as state-a/training-log.
+                if marker.parent != state_dir and re.fullmatch(f"{TRAINING_MARKER}[0-9a-f]{{1,8}}", marker.name):
+                    marker.unlink(missing_ok=True)
 
         # The backups may belong to an abandoned run, whose files must not replace those of this one.
         if any(marker.parent == state_dir and time <= manifest.stat().st_mtime for marker, time in starts.items()):
@@ -132,11 +142,12 @@ def _make_backups(record: UsedFiles) -> None:
     # A file may have several names, of which the script's own is the one in the record.
     record.refresh()
     inputs = set(record.list_inputs())
-    found = {record.to_name(path) for path in _find_results(record.project, record.state_root)} - inputs
+    found = {record.to_name(path) for path in find_results(record.project, record.state_root)} - inputs
     names = {record.resolve(name): name for name in sorted(found, key=record.has)}
     if not names:
         return
 
+    is_sweep = (record.state_root / BOUNDARY_FILE).exists()
     path = record.state_root / BACKUP_DIR / MANIFEST_FILE
     if any(not entry.name.startswith(".loscar-") for entry in path.parent.glob("*")):
         raise ResourceError(f"{path.parent} is needed for backups, but has other files").with_hint("rename it")
@@ -147,7 +158,11 @@ def _make_backups(record: UsedFiles) -> None:
             path, backup = record.project / real_name, record.find_backup(real_name)
             backup.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileNotFoundError):  # Another worker in this directory may have removed the file.
-                _duplicate(path, backup, may_link=_is_watched(record, name))
+                # A sweep's shell may write to the same small files as its scripts, and detaches no link.
+                is_copied = is_sweep and path.stat().st_size <= MAX_COPIED_BYTES
+                _duplicate(path, backup, may_link=_is_watched(record, name) and not is_copied)
+        if is_sweep:
+            (record.state_root / BACKUP_DIR / REPLAY_MARKER).touch()
     except OSError as error:
         raise ResourceError(f"cannot keep a copy of {path}, which the restarted script may replace: {error}").with_hint(
             f"free disk space in {record.state_root}, or move that file to another directory"
@@ -181,7 +196,7 @@ def find_training_times(state_root: Path) -> list[tuple[float, float]]:
     return list(ends.items())
 
 
-def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
+def find_results(project: Path, state_root: Path) -> Iterator[Path]:
     """Yield the files that were last written during the run's training, in the project and beside the saved weights."""
     starts = find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*")
     if not starts:
@@ -268,10 +283,64 @@ def _restore_numbered_files(record: UsedFiles, backups: dict[str, _Backup], unti
         with suppress(OSError):
             modified_at = path.stat().st_mtime if path.exists() else math.inf
             if modified_at <= until and not _starts_with(path, copy):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                partial = path.with_name(f".loscar-{uuid4().hex[:8]}")
-                _duplicate(copy, partial, may_link=_is_watched(record, name))
-                partial.replace(path)
+                _put_back(backups[name], may_link=_is_watched(record, name))
+
+
+def _put_back(backup: _Backup, *, may_link: bool) -> None:
+    backup.path.parent.mkdir(parents=True, exist_ok=True)
+    partial = backup.path.with_name(f".loscar-{uuid4().hex[:8]}")
+    _duplicate(backup.copy, partial, may_link=may_link)
+    partial.replace(backup.path)
+
+
+def is_replaying(record: UsedFiles) -> bool:
+    """Return whether the command is skipping through its finished trainings, whose backups it needs afterward."""
+    return (record.state_root / BACKUP_DIR / REPLAY_MARKER).exists()
+
+
+def reach_boundary(record: UsedFiles, number: int, process_key: str = JOINING) -> None:
+    """Record how far the command has come, or restore its files if it has come that far again after a restart.
+
+    Args:
+        number: The training that is about to join, or else the next one.
+        process_key: The key of a process that is starting before that training has joined.
+    """
+    boundary, latest, latest_key = record.state_root / BOUNDARY_FILE, 1, JOINING
+    with suppress(OSError, ValueError):
+        latest, latest_key = json.loads(boundary.read_bytes())
+    if is_replaying(record):
+        if number < latest or (number == latest and process_key not in (latest_key, JOINING)):
+            return
+        # Further writes to an open file would be lost, and a program such as `tee` may have it open.
+        open_paths = list_written_files(list_related_processes())
+        backups = {name: backup for name, backup in _list_backups(record).items() if backup.path not in open_paths}
+        _restore_finished_files(record, backups)
+    if number > latest or (number == latest and latest_key != JOINING):
+        with suppress(OSError):  # A full disk must not fail the script.
+            (record.state_root / SCRIPT_PENDING_FILE).touch()  # Without split work, nothing has created it yet.
+            write_atomic(boundary, json.dumps([number, process_key]), is_shared=True)
+
+
+def _restore_finished_files(record: UsedFiles, backups: dict[str, _Backup]) -> None:
+    """Undo what the skipping has done to the files that were last written before the boundary."""
+    record.refresh()
+    kept, names = record.state_root / f"{BACKUP_DIR}-{uuid4().hex[:8]}", []
+    for name, backup in backups.items():
+        with suppress(OSError):
+            old, new = backup.copy.stat(), read_status(backup.path)
+            is_unchanged = new is not None and (new.st_size, new.st_mtime_ns) == (old.st_size, old.st_mtime_ns)
+            if is_unchanged or old.st_mtime_ns > (record.state_root / BOUNDARY_FILE).stat().st_mtime_ns:
+                continue
+            # Unless the script has written the file, its new content may be the user's as well as a shell's.
+            if new and record.find_step(name) is None and not filecmp.cmp(backup.path, backup.copy, shallow=False):
+                target = kept / backup.copy.relative_to(record.state_root / BACKUP_DIR)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(backup.path, target)
+                names.append(name)
+            _put_back(backup, may_link=_is_watched(record, name) and old.st_size > MAX_COPIED_BYTES)
+    (record.state_root / BACKUP_DIR / REPLAY_MARKER).unlink(missing_ok=True)
+    if names:
+        log.warning("restored %s of the finished trainings; the replaced versions are in %s", format_names(names), kept)
 
 
 def _omit_later_files(state_root: Path, backups: dict[str, _Backup]) -> dict[str, _Backup]:
@@ -291,6 +360,8 @@ def _review_backups(record: UsedFiles) -> None:
     if not os.access(directory / MANIFEST_FILE, os.R_OK):  # A directory of this name may be the user's own.
         return
     backups = _list_backups(record)
+    if is_replaying(record):
+        _restore_finished_files(record, _omit_later_files(record.state_root, backups))
     if (directory / SKIPPING_MARKER).exists():
         caught_up_at = max(find_modification_times(directory, CAUGHT_UP_MARKER).values(), default=math.inf)
         _restore_numbered_files(record, _omit_later_files(record.state_root, backups), caught_up_at)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -25,9 +24,6 @@ ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 
 STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 """Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
-
-SCRIPT_PENDING_FILE = "script-pending"
-"""The state's directory has this file until the main worker's script has evaluated and saved the final model."""
 
 OBSOLETE_STATE_FILE = "obsolete"
 """Marks the state of a finished run, which only a script that fails afterward needs."""
@@ -104,12 +100,19 @@ class Orders:
         may_be_main: False if the run has another main worker.
         is_held: Whether the command must not join yet, because its further copies are still starting.
         has_first_succeeded: Whether the machine's first copy of the command has ended without an error.
+        launch_name, training: The run that the server has. The number is 0 if it serves no further training.
+        training_keys: That field of the run's status.
+        is_server_lost: Whether it is pointless to wait for the run of a further training.
     """
 
     is_server_ready: bool = False
     may_be_main: bool = True
     is_held: bool = False
     has_first_succeeded: bool = False
+    launch_name: str = ""
+    training: int = 0
+    training_keys: Sequence[str] = ()
+    is_server_lost: bool = False
 
     def write(self, directory: Path) -> None:
         """Replace a worker's orders. Raises OSError."""
@@ -132,7 +135,8 @@ class Report:
         is_joining: Whether it has prepared its data, and is about to join the run.
         joined_ns, failed_ns: The `time.monotonic_ns()` of these events, or 0.
         is_main: Whether it has joined as the main worker. Its descendants inherit this role.
-        arguments: The result of `list_arguments` if it has joined as its worker's first rank, and otherwise None.
+        trainings: The numbers of the trainings whose runs it has asked for, in this order.
+        arguments, key: The results of `list_arguments` and `compute_key`, once it has asked for a run.
         is_interrupted: Whether it has received SIGINT.
         has_succeeded: Whether it has seen the run's end, and exited without an error.
     """
@@ -141,7 +145,9 @@ class Report:
     is_joining: bool = False
     joined_ns: int = 0
     is_main: bool = False
-    arguments: list[str] | None = None
+    trainings: list[int] = field(default_factory=list)
+    arguments: list[str] = field(default_factory=list)
+    key: str = ""
     is_interrupted: bool = False
     failed_ns: int = 0
     failure: FailureRecord | None = None
@@ -173,18 +179,3 @@ def find_failure(reports: Sequence[Report]) -> FailureRecord | None:
     """Return a worker's latest failure, unless a further attempt has joined since."""
     latest = max(reports, key=lambda report: max(report.failed_ns, report.joined_ns), default=Report())
     return latest.failure if latest.failed_ns >= latest.joined_ns else None
-
-
-def is_further_training(directory: Path) -> bool:
-    """Return whether the run belongs to an earlier training, which this process does not repeat after a failure."""
-    leaders = [report for report in read_reports(directory) if report.arguments is not None]
-    if not leaders or (not leaders[-1].has_succeeded and leaders[-1].arguments == list_arguments()):
-        return False
-    import psutil  # Most processes never get here, and all of them import this module.
-
-    return not psutil.pid_exists(leaders[-1].pid)  # Otherwise this is a further rank or a child of that process.
-
-
-def list_arguments() -> list[str]:
-    """Return this process's arguments, without those that differ between the ranks of a worker."""
-    return [argument for argument in sys.orig_argv[1:] if not argument.startswith(("--local-rank", "--local_rank"))]

@@ -187,6 +187,8 @@ class RunStatus:
 
     run_id: str = status_field("", "ID of the run, 32 hexadecimal digits.")
     run_name: str = status_field("", "Name of the run, or the first digits of its ID if it has no name.")
+    training: int = status_field(0, "Number of the run among the trainings of a `loscar launch`; otherwise 0.")
+    training_keys: tuple[str, ...] = status_field((), "For each of those trainings so far, a hash of its arguments.")
     script: str = status_field("", "File name of the training script; empty if unknown.")
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")

@@ -49,6 +49,14 @@ def claiming(directory: Path, key: str) -> Iterator[bool]:
             lock.release()
 
 
+def is_claimed(directory: Path, key: str) -> bool:
+    """Return whether this or another process has claimed a name."""
+    if not _find_lock_file(directory, key).exists():
+        return False
+    with claiming(directory, key) as is_free:
+        return not is_free
+
+
 @atexit.register
 def _remove_lock_files() -> None:
     for path, lock in _claims.items():

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -18,6 +18,8 @@ import psutil
 
 INTERRUPT_GRACE_S = 3.0
 ORPHAN_EXIT_TIMEOUT_S = 10.0
+
+SHELLS = frozenset({"bash", "dash", "fish", "ksh", "sh", "zsh"})
 
 WINDOWS_CONTROL_C_EXIT = 0xC000013A
 """The exit code of a Windows process that Ctrl+C or Ctrl+Break has ended."""
@@ -64,24 +66,76 @@ def start_command(
     )
 
 
-def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals, has_received: Callable[[], bool]) -> None:
+def end_shells(root: int, scripts: Collection[int]) -> list[psutil.Process]:
+    """Terminate the shells at the top of a process tree, and return the programs that they were waiting for.
+
+    A shell passes no signal on, and would continue with its next command once its child has handled one.
+
+    Args:
+        scripts: The IDs of the processes that matter. If any is running, programs without one, such as `tee`, are left
+            out, because they end by themselves.
+    """
+    programs, pending = [], []
+    with suppress(psutil.Error):
+        pending = [psutil.Process(root)]
+    for process in pending:
+        with suppress(psutil.Error):
+            if Path(process.exe()).name in SHELLS and (children := process.children()):
+                process.terminate()
+                pending += children
+            elif process.pid != root:
+                programs.append(process)
+    return [program for program in programs if not set(list_process_tree(program.pid)).isdisjoint(scripts)] or programs
+
+
+def is_running(process: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+def list_related_processes() -> list[int]:
+    """Return the IDs of the processes in this one's process group, or only its own on Windows."""
+    if sys.platform == "win32":
+        return [os.getpid()]
+    pids = []
+    for pid in psutil.pids():
+        with suppress(OSError):
+            pids += [pid] * (os.getpgid(pid) == os.getpgrp())
+    return pids
+
+
+def list_written_files(pids: Iterable[int]) -> set[Path]:
+    """Return the files that these processes have open for writing. Only Linux omits those that they read."""
+    paths: set[Path] = set()
+    for pid in pids:
+        with suppress(psutil.Error, OSError):
+            files = psutil.Process(pid).open_files()
+            paths.update(Path(file.path) for file in files if getattr(file, "mode", "") != "r")
+    return paths
+
+
+def forward_signal(
+    process: subprocess.Popen[bytes] | psutil.Process, number: signal.Signals, has_received: Callable[[], bool]
+) -> None:
     """Send a signal that this process has received to its child, unless the child has received it too.
 
     `has_received` returns whether the child has reported a SIGINT.
     """
 
-    def interrupt() -> None:
-        if not has_received():
-            process.send_signal(number)
+    def send() -> None:
+        with suppress(psutil.Error):
+            if number != signal.SIGINT or not has_received():
+                process.send_signal(number)
 
     # On Windows, all signals come from the console, which sends them to each of its processes.
     if sys.platform == "win32":
         return
     if number != signal.SIGINT:
-        process.send_signal(number)
+        send()
     elif not _is_in_foreground():
         # The sender may have signaled the whole process group, and a second SIGINT would cut the child's exit short.
-        timer = threading.Timer(INTERRUPT_GRACE_S, interrupt)
+        timer = threading.Timer(INTERRUPT_GRACE_S, send)
         timer.daemon = True
         timer.start()
 

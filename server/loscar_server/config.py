@@ -40,6 +40,7 @@ class ServerOptions:
     """Configuration of one server process. Fields defined with `option` are command-line options.
 
     Attributes:
+        training: The run's number among the trainings of a `loscar launch`, or 0 for any other server.
         explicit_options: Names of the run options that the user set. A resumed run keeps its own configuration, and the
             server refuses options that differ from it.
         limits: Timeouts and size limits of the state machine.
@@ -55,6 +56,7 @@ class ServerOptions:
     keep_checkpoints: int = option(10, "number of checkpoints to keep", "N", minimum=1)
     resume: bool = option(False, "continue from the newest checkpoint")
     init_from: Path | None = option(None, "start a new run from this safetensors file or checkpoint", "FILE")
+    training: int = option(0, "")
     config: RunConfig = field(default_factory=RunConfig)
     explicit_options: frozenset[str] = frozenset()
     limits: ServerLimits = field(default_factory=ServerLimits)

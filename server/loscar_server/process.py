@@ -8,7 +8,7 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -39,6 +39,7 @@ from loscar_server.account_file import AccountFile
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
+from loscar_server.earlier_trainings import EarlierTrainings
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import open_initial_model
 from loscar_server.resume import load_start_state, require_same_options
@@ -151,6 +152,9 @@ class ServerProcess:
             save_final_state=save_final_state,
             allocate_copy=allocate_copy,
         )
+        self.service.training = options.training
+        make_machine = partial(_make_machine, replace(options, init_from=None))
+        self._earlier_trainings = EarlierTrainings(options, self.service, make_machine)
 
     def _handle_effect(self, effect: fx.ServerEffect) -> None:
         line = format_effect(effect)
@@ -168,8 +172,8 @@ class ServerProcess:
         for listener in self.listeners:
             listener(effect)
 
-    async def start(self) -> str:
-        """Start serving and return the address that the server listens on.
+    async def start(self, *further_handlers: grpc.GenericRpcHandler) -> str:
+        """Start serving, also the calls of `further_handlers`, and return the address that the server listens on.
 
         Raises:
             PortInUseError: The port is taken, or the host is not an address of this machine.
@@ -181,8 +185,8 @@ class ServerProcess:
             log.warning("%s is served %s", host, warning)
         check_port_free(host, port)
         options = [*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", raise_connection_limit())]
-        server = grpc.aio.server(interceptors=(self.service.admission,), options=options)
-        server.add_generic_rpc_handlers((self.service.make_rpc_handler(),))
+        server = grpc.aio.server(interceptors=(self.service.admission, self._earlier_trainings), options=options)
+        server.add_generic_rpc_handlers((self.service.make_rpc_handler(), *further_handlers))
         health_service = health.aio.HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
         names = (SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME)
@@ -253,7 +257,7 @@ class ServerProcess:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._server is not None:
-            await self.service.shut_down()
+            await asyncio.gather(self.service.shut_down(), self._earlier_trainings.close())
         if self._saver is not None:  # No round can be committed after this point.
             await self._saver.close(waits_for_space=self._waits_for_space)
             replica = self.service.machine.replica
@@ -303,6 +307,7 @@ async def serve(
     on_ready: Callable[[ServerProcess], None],
     metrics: ServerMetrics | None = None,
     notify: Callable[[str], None] | None = None,
+    make_handlers: Callable[[ParameterService], Sequence[grpc.GenericRpcHandler]] = lambda _: (),
 ) -> bool:
     """Run a server until its run has finished and `--linger` has elapsed, or until a signal pauses the run.
 
@@ -314,6 +319,7 @@ async def serve(
     Args:
         on_ready: Called once the server is listening.
         notify: The argument of `ServerProcess`.
+        make_handlers: Returns further services for the server's port.
 
     Returns:
         True if the run was paused, False if it finished.
@@ -326,7 +332,7 @@ async def serve(
     if metrics is not None:
         process.listeners.append(metrics.record)
         metrics.set_service(process.service, loop)
-    await process.start()
+    await process.start(*make_handlers(process.service))
     exit_requested = asyncio.Event()
     pause_requested = asyncio.Event()
     pause_timer: asyncio.TimerHandle | None = None

@@ -117,9 +117,11 @@ class ParameterService:
         token: Bearer token that calls must present, a verifier of individual tokens, or None to admit all calls.
         on_effect: Called in order with every event of the state machine other than `SendToPeers` and `CloseStream`.
         save_final_state: Writes the final checkpoint. Workers learn that the run has finished only after it returns.
+        admission: The interceptor of another service on the same port, or None for a new one.
 
     Attributes:
         first_round: First round that this process committed; 0 until then.
+        hosts, training, training_keys: These fields of the status.
         finished: Set when the run finishes.
         admission: Interceptor that the gRPC server must apply to the calls of all its services.
     """
@@ -132,13 +134,16 @@ class ParameterService:
         stream_limits: StreamLimits = DEFAULT_STREAM_LIMITS,
         save_final_state: Callable[[], Awaitable[None]] | None = None,
         allocate_copy: CopyAllocator | None = None,
+        admission: AdmissionInterceptor | None = None,
     ) -> None:
         self.machine = machine
         self.clock = UptimeClock()
         self.first_round = 0
         self.hosts: tuple[HostStatus, ...] = ()
+        self.training = 0
+        self.training_keys: tuple[str, ...] = ()
         self.finished = asyncio.Event()
-        self.admission = AdmissionInterceptor(token, stream_limits, lambda: len(machine.members.by_peer))
+        self.admission = admission or AdmissionInterceptor(token, stream_limits, lambda: len(machine.members.by_peer))
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
         self.streams = StreamTable()
@@ -374,7 +379,8 @@ class ParameterService:
             replace(shown, route=routes.get(shown.address, ""), bytes_transferred=self.streams.count_bytes(member.peer))
             for shown, member in zip(status.members, self.machine.members.workers(), strict=True)
         )
-        return replace(status, members=members, warnings=warnings, hosts=self.hosts, **self._usage._asdict())
+        status = replace(status, members=members, warnings=warnings, hosts=self.hosts)
+        return replace(status, training=self.training, training_keys=self.training_keys, **self._usage._asdict())
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self.admission.parse_request(pb.StopRequest, data, context)

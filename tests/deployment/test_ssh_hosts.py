@@ -418,7 +418,7 @@ def test_detached_run_ends_by_itself_while_the_laptop_is_cut_off(hosts: SshHosts
     assert "gpu1: ssh: connect" in output_of(hosts.loscar("status"), ConnectError.exit_code)
     hosts.network.cut_off.clear()
 
-    assert "Repeat the launch command to fetch its files" in output_of(hosts.loscar("status"))
+    assert "`loscar fetch run-1` brings its files" in output_of(hosts.loscar("status"))
     assert "the end" in output_of(hosts.loscar("logs"))
     (hosts.project / "config.toml").write_text("# An edit must not prevent the fetching.")
     output = output_of(hosts.launch(f"{options} -- {COMMAND}"))  # A new terminal lacks the variable.
@@ -525,7 +525,7 @@ def test_closed_terminal_leaves_the_run_and_a_rebooted_main_host_continues_it(ho
 
     # After another reboot, the next command does. It shares a connection that the user has opened.
     hosts.gpu1.kill_user_processes()
-    assert "has stopped before its end" in output_of(hosts.loscar("status"), ConnectError.exit_code)
+    assert "`loscar resume run-1` continues it" in output_of(hosts.loscar("status"))
     with (hosts.laptop.home / ".ssh/config").open("a") as config:
         config.write("Host gpu1\n ControlPath ~/.ssh/shared-%h\n")
     launch = hosts.launch(arguments, before="ssh -fNM gpu1")

@@ -16,7 +16,7 @@ import torch
 from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError, DivergedError, IncompleteRunError
-from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.trainings import SCRIPT_PENDING_FILE
 from tests.harness.processes.commands import Process, Processes, descendants, wait_until
 from tests.harness.scripts import continued_script
 from tests.harness.scripts.continued_script import EPOCH_STEPS, EPOCHS, PATIENCE, STEPS

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
+from loscar_cli.run_dir.comparison import ComparedRun, write_comparison
 from loscar_cli.run_dir.report import write_report
 from loscar_core.protocol.timeline import Activity, encode_span
 from loscar_core.server.status import MemberStatus, RunStatus
@@ -510,6 +511,23 @@ def test_charts_have_no_values_of_an_absent_worker(open_url: OpenUrl, tmp_path: 
         for fraction in (0.35, 0.6):
             plot.hover(position={"x": fraction * plot.bounding_box()["width"], "y": 9})
             playwright.expect(page.locator(f"#{chart} li").nth(1)).to_have_text("b –")
+
+
+def test_comparison_draws_all_runs_and_shows_their_arguments_as_text(
+    open_url: OpenUrl, activity: PageActivity, tmp_path: Path
+) -> None:
+    runs = []
+    for number, note in enumerate(("plain", "</script><b>bold</b>"), start=1):
+        (run_dir := tmp_path / str(number)).mkdir()
+        steps = 0, 10, 20, 10, 20, 30  # The run was restarted.
+        statuses = [RunStatus(elapsed_s=s, duration_s=s, step=n, loss=number / (1 + n)) for s, n in enumerate(steps)]
+        (run_dir / "metrics.jsonl").write_text("".join(f"{to_json(status)}\n" for status in statuses))
+        runs.append(ComparedRun(f"run-{number}", run_dir, ["train.py", "--epochs", "3", "--note", note]))
+    page = open_url(write_comparison(runs, None, tmp_path).as_uri())
+    assert page.locator("#headings th").all_inner_texts()[:3] == ["run", "--note", "state"]
+    assert page.locator("td[data-label='--note']").all_inner_texts() == ["plain", "</script><b>bold</b>"]
+    assert page.locator(".legend").first.inner_text().split() == ["run-1", "0.0323", "run-2", "0.0645"]
+    assert activity.errors == []
 
 
 def test_load_test_table_fits_on_a_phone(open_url: OpenUrl, tmp_path: Path) -> None:

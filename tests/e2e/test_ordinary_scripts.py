@@ -291,7 +291,7 @@ def test_state_that_the_model_has_produced_is_not_compared(machines: Machines) -
     machines.train_together(CARRIED_STATE)
 
 
-# --- Schedules, ends and further trainings ------------------------------------------------------------------
+# --- Schedules and ends -------------------------------------------------------------------------------------
 
 PLATEAU = """
 scheduler, rates = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1), []
@@ -411,23 +411,3 @@ def test_loop_without_an_end_is_interrupted_after_its_run(exception: str, machin
     assert "the script's loop has no end" in launch.err
     if exception == "KeyboardInterrupt":
         assert_equal(torch.load(machines.main / "model.pt"), machines.final_model)
-
-
-SWEEP = """
-optimizer.param_groups[0]["lr"] = float(sys.argv[1])
-for inputs, labels, _ in loader:
-    step(cross_entropy(model(inputs), labels))
-torch.save(model.state_dict(), sys.argv[1])
-"""
-
-
-def test_further_training_of_a_command_runs_alone(machines: Machines) -> None:
-    launch = machines.launch(
-        SWEEP, command=("sh", "-ec", f"for rate in 0.01 0.0; do {sys.executable} train.py $rate; done")
-    )
-    assert launch.wait(WAIT_S) == 0, launch.err
-    assert_equal(torch.load(machines.main / "0.01"), machines.final_model)
-    torch.manual_seed(0)
-    torch.randn(1280, 16)
-    assert torch.equal(torch.load(machines.main / "0.0")["0.weight"], torch.nn.Linear(16, 64).weight)
-    assert launch.err.count("so this machine runs this one alone") == 1

@@ -122,6 +122,7 @@ class World:
         attaches: bool = False,
         detaches: bool = False,
         only_adds: bool = False,
+        pauses: bool = False,
     ) -> Exit:
         """Run one command to its end. `disturb` is called before each step of the clock."""
         self._is_local = self.main is None and not only_adds
@@ -131,7 +132,7 @@ class World:
             HostProgress(host.name, is_main=host.is_main, attaches=attaches or only_adds, has_job=host.saved.has_job)
             for host in self.hosts.values()
         ]
-        self.launch = Launch(RUN, progress, is_local=self._is_local, detaches=detaches)
+        self.launch = Launch(RUN, progress, is_local=self._is_local, detaches=detaches, pauses=pauses)
         self._exit, self._followed, started_s = None, set(self.hosts), self.now_s
         while self._exit is None:
             assert self.now_s < started_s + MAX_COMMAND_S, f"the wait in {self.launch.phase.name} does not end"

@@ -17,6 +17,8 @@ from loscar_cli.hosts.remote.messages import JobSpec
 from loscar_cli.hosts.remote.workspace import Manifest, Workspace
 from loscar_cli.launch.job_state import JobState
 from loscar_cli.launch.run_history import StoredHistory
+from loscar_cli.run_dir.training_records import TrainingRecord
+from loscar_cli.runs.known_hosts import KnownHost
 from loscar_core.project.script_report import FailureRecord
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -27,6 +29,7 @@ SUMMARY_SCHEMA = Path(__file__).parents[2] / "deploy/loscar_cli/schemas/summary.
 def describe_types() -> dict[str, Any]:
     """Return the fields and types of the JSON files and of a checkpoint's state, and the paths of a workspace."""
     types = StoredHistory, FleetRecord, SavedHost, RunStatus, JobSpec, JobState, Manifest, FailureRecord
+    types += KnownHost, TrainingRecord
     schemas = msgspec.json.schema_components(types)[1] | {"summary.json": json.loads(SUMMARY_SCHEMA.read_bytes())}
     paths = sorted(str(path) for path in vars(Workspace(Path())).values() if isinstance(path, Path))
     return {**_without_prose(schemas), **_describe_message(pb.SavedState.DESCRIPTOR), "workspace": paths}

@@ -72,6 +72,15 @@ def test_finished_run_has_a_report(version: int, processes: Processes, tmp_path:
     assert read_tree(run_dir) == before
 
 
+@pytest.mark.parametrize("version", LAUNCH_FORMATS)
+def test_runs_are_listed(version: int, processes: Processes, tmp_path: Path) -> None:
+    listing = processes.loscar("runs", "--json", cwd=unpack(version, "laptop/local", tmp_path / "project"))
+    assert listing.wait() == 0, listing.err
+    states = {entry["name"]: entry["state"] for entry in json.loads(listing.out)}
+    assert states.pop("run-2") in ("paused", "interrupted")  # The first formats do not record a pause.
+    assert states == {"run-1": "finished"}
+
+
 @pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
 def test_new_run_starts_from_a_finished_checkpoint(version: int, processes: Processes, tmp_path: Path) -> None:
     project = unpack(version, "laptop/local", tmp_path / "project")

@@ -41,6 +41,7 @@ from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.project.trainings import split_training
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.messages import MAX_SLOTS, make_incarnation_id
 from loscar_core.protocol.model_size_policy import MemoryPolicy
@@ -184,7 +185,7 @@ def check_join_arguments(arguments: Mapping[str, Any]) -> None:
 
 
 def _make_connection_options(
-    addresses: Sequence[str], network: NetworkOptions, *, trains_all_batches: bool
+    addresses: Sequence[str], network: NetworkOptions, run_name: str | None, *, trains_all_batches: bool
 ) -> list[ConnectionOptions]:
     """Return the options for the connection to each address. Raises ConfigError if `network` is invalid or unsafe."""
     _check_types(
@@ -198,6 +199,7 @@ def _make_connection_options(
         token=os.environ.get("LOSCAR_TOKEN") if network.token is None else network.token,
         ca=Path(network.tls_ca) if network.tls_ca else None,
         insecure=network.insecure,
+        training=split_training(run_name or "")[1],
     )
     for address in addresses:
         check_client_security(address, security)
@@ -229,7 +231,7 @@ def preview_join(arguments: dict[str, Any]) -> tuple[str, RunStatus | None]:
     async def fetch_status() -> RunStatus:
         addresses = parse_servers(arguments["servers"])
         network = arguments["network"] or NetworkOptions()
-        options, *_ = _make_connection_options(addresses, network, trains_all_batches=False)
+        options, *_ = _make_connection_options(addresses, network, arguments.get("run_name"), trains_all_batches=False)
         async with AdminClient(addresses[0], options.security) as client:
             return await client.status()
 
@@ -331,7 +333,9 @@ def join(
     addresses = parse_servers(servers)
     network = network or NetworkOptions()
     internal = _internal_options.get(_InternalOptions())
-    connection_options = _make_connection_options(addresses, network, trains_all_batches=internal.trains_all_batches)
+    connection_options = _make_connection_options(
+        addresses, network, run_name, trains_all_batches=internal.trains_all_batches
+    )
     connection_options[0] = replace(connection_options[0], early_link=internal.early_link)
     if optimizer is not None:
         _check_optimizer(optimizer, model)

@@ -63,29 +63,76 @@ COMMAND_GROUPS = {
             arguments="[JOIN_URL] [OPTIONS] (-- COMMAND | --task NAME)",
             reads_environment=True,
         ),
+    },
+    "runs": {
+        "runs": Command(
+            "list the runs that were launched here",
+            main_options=("--json", "--output"),
+            examples=("loscar runs --json",),
+        ),
         "status": Command(
             "show progress, workers and throughput",
-            main_options=("--watch", "--verbose", "--json"),
-            examples=("loscar status loscar://... --watch",),
-            arguments="[JOIN_URL] [OPTIONS]",
+            main_options=("--watch", "--verbose", "--json", "--output"),
+            examples=("loscar status run-1", "loscar status loscar://... --watch"),
+            arguments="[RUN|JOIN_URL] [OPTIONS]",
         ),
         "logs": Command(
-            "print the output of a host of this directory's run",
-            main_options=("--follow",),
-            examples=("loscar logs gpu1 --follow",),
-            arguments="[HOST] [OPTIONS]",
+            "print the output of a run or of one of its hosts",
+            main_options=("--follow", "--output"),
+            examples=("loscar logs run-1 gpu1 --follow",),
+            arguments="[RUN] [HOST] [OPTIONS]",
         ),
-        "fetch": Command(
-            "download the current global model",
-            main_options=("--output", "--json"),
-            examples=("loscar fetch loscar://... --output model.safetensors",),
-            arguments="[JOIN_URL] [OPTIONS]",
+        "attach": Command(
+            "follow a run until it ends",
+            main_options=("--output",),
+            examples=("loscar attach run-1",),
+            arguments="[RUN] [OPTIONS]",
+        ),
+        "pause": Command(
+            "save a run and free its machines",
+            main_options=("--output",),
+            examples=("loscar pause run-1",),
+            arguments="[RUN] [OPTIONS]",
+        ),
+        "resume": Command(
+            "continue a run, even without its main host",
+            main_options=("--detach", "--output"),
+            examples=("loscar resume run-1",),
+            arguments="[RUN] [OPTIONS]",
         ),
         "stop": Command(
             "finish the run on all workers",
-            main_options=(),
-            examples=("loscar stop loscar://...",),
-            arguments="[JOIN_URL] [OPTIONS]",
+            main_options=("--output",),
+            examples=("loscar stop run-1", "loscar stop loscar://..."),
+            arguments="[RUN|JOIN_URL] [OPTIONS]",
+        ),
+        "fetch": Command(
+            "get a run's files, or its current model",
+            main_options=("--output", "--json"),
+            examples=("loscar fetch run-1", "loscar fetch loscar://... --output model.safetensors"),
+            arguments="[RUN|JOIN_URL] [OPTIONS]",
+        ),
+        "report": Command(
+            "save a run's dashboard, or compare runs, as an HTML file",
+            main_options=("--output",),
+            examples=("loscar report run-1 run-2", "loscar report runs/first --output first.html"),
+            arguments="[RUN ...] [OPTIONS]",
+        ),
+        "rm": Command(
+            "remove runs, here and on their hosts",
+            main_options=("--yes", "--force", "--output"),
+            examples=("loscar rm run-1 run-2",),
+            arguments="[RUN ...] [OPTIONS]",
+        ),
+        "hosts": Command(
+            "show the hosts' devices, jobs and disk use",
+            main_options=("--hosts", "--json", "--output"),
+            examples=("loscar hosts --hosts gpu1,me@box",),
+        ),
+        "clean": Command(
+            "free environments and checkpoints, here and on the hosts",
+            main_options=("--hosts", "--all", "--yes", "--force", "--output"),
+            examples=("loscar clean --all",),
         ),
     },
     "setup": {
@@ -153,12 +200,6 @@ COMMAND_GROUPS = {
             ),
             examples=("loscar compare --method paper,dppf --slowdown 1,1,2,4",),
         ),
-        "report": Command(
-            "save the dashboard of a recorded run as an HTML file",
-            main_options=("--output",),
-            examples=("loscar report runs/first --output first.html",),
-            arguments="RUN [OPTIONS]",
-        ),
         "simulate": Command(
             "simulate a run with many workers in one process",
             main_options=("--task", "--workers", "--duration", "--link", "--slowdown", "--step-time", "--output"),
@@ -200,7 +241,9 @@ COMMAND_GROUPS = {
 LAB_COMMANDS = frozenset({"run", "simulate", "compare", "loadtest", "evaluate", "doctor"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
-UNIX_COMMANDS = frozenset({"launch", "logs", "server", "run", "loadtest", "link"})
+UNIX_COMMANDS = frozenset(
+    {"launch", "logs", "attach", "pause", "resume", "rm", "hosts", "clean", "server", "run", "loadtest", "link"}
+)
 """The commands that do not run on native Windows."""
 
 

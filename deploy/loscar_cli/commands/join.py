@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import signal
 from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     # A script may exit with any status, so a supervising process learns of LOSCAR's errors through this directory.
     parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
     parser.add_argument("--unattended", action="store_true", help=SUPPRESS)  # Nobody would stop a script that hangs.
+    parser.add_argument("--copy-dir", type=Path, help=SUPPRESS)  # This host backs up the run's main host.
     options.add_log_format_option(parser)
     options.add_muted_option(parser)
     group = parser.add_argument_group(f"arguments of `python -m {TASK_SCRIPT}`, which --task runs as COMMAND")
@@ -160,7 +162,14 @@ def run(args: Namespace) -> int:
             _check_against_run(args, worker, config)
             with suppress(OSError):  # A script can also train in a read-only directory.
                 make_private_dir(LAUNCH_DIR)
-            with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):
+            seed = int(config["seed"]) if config["split_work"] else None
+            with workers.started(seed, monitor), ExitStack() as stack:
+                if args.copy_dir is not None:
+                    from loscar_cli.hosts.remote.workspace import COPY_KEY_VARIABLE
+                    from loscar_cli.hosts.run_copy import CopyKeeper
+
+                    keeper = CopyKeeper(shards[0], os.environ[COPY_KEY_VARIABLE], args.copy_dir)
+                    stack.callback(asyncio.create_task(keeper.run(lambda: monitor.silence_s)).cancel)
                 training = asyncio.create_task(workers.train(monitor))
                 while args.unattended and not (await asyncio.wait([training], timeout=1.0))[0]:
                     if monitor.silence_s > _find_max_silence_s(monitor.status, worker.server_timeout_s):

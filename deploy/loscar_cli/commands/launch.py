@@ -14,32 +14,35 @@ from typing import TYPE_CHECKING, Any
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
+from loscar_cli.commands._launch_messages import advise, announce_end, announce_start
 from loscar_cli.extras import require_torch
 from loscar_cli.hosts.fleet_record import FleetRecord, has_checkpoint
 from loscar_cli.hosts.remote.workspace import ADDRESSES_FILE, write_json
 from loscar_cli.hosts.remote_run import RemoteRun, find_remote_run
 from loscar_cli.launch.local_server import LocalServer, find_free_port, make_launch_settings
 from loscar_cli.launch.run_history import (
+    PAUSE_FILE,
     Invocation,
     RunHistory,
     SelectedRun,
-    advise_restart,
     is_served_elsewhere,
 )
-from loscar_cli.log_format import announce, announces_to_terminal
-from loscar_cli.monitor.dashboard.link import format_dashboard_line, read_token
+from loscar_cli.log_format import announce
+from loscar_cli.monitor.dashboard.link import read_token
 from loscar_cli.run_dir.ownership import has_run_config
 from loscar_cli.run_dir.reader import HOSTS_DIR, load_options, read_statuses
 from loscar_cli.run_dir.seed import choose_seed
+from loscar_cli.run_dir.training_records import release_checkpoints
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions, parse_metadata
-from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError, ResourceError
+from loscar_core.errors import ConfigError, LoscarError, PortInUseError, ResourceError
 from loscar_core.options import DEFAULT_SERVER
-from loscar_core.project.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
+from loscar_core.project.script_report import STATE_DIR_ENV_VAR
+from loscar_core.project.trainings import find_latest_training, find_training_dir, list_trainings
 from loscar_core.protocol.config import RunConfig
-from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
 from loscar_core.system import event_loops
+from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.private_files import make_private_dir
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
@@ -52,7 +55,6 @@ from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
     from loscar_cli.hosts.plan import FleetPlan
-    from loscar_core.server.status import RunStatus
 
 DASHBOARD_PORT = 8080
 PORT_WAIT_S = 12.0
@@ -82,6 +84,7 @@ _OWN_OPTIONS = frozenset(
         "env",
         "unattended",
         "failure_dir",
+        "fleet",
     }
 )
 """All other options are passed to the server."""
@@ -97,7 +100,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--hosts", metavar="HOST,…|FILE.toml", help=text)
     text = "run the server on this host, let it evaluate and save, and only watch here"
     parser.add_argument("--main-worker", metavar="HOST", help=text)
-    text = "return once the hosts train; the same command attaches again, or fetches the files"
+    text = "return once the hosts train; `loscar fetch` brings the files"
     parser.add_argument("--detach", action="store_true", help=text)
     text = "copy this ignored or secret path too; repeatable"
     parser.add_argument("--include", metavar="PATH", action="append", help=text)
@@ -106,6 +109,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     # A main host runs this command for another machine, which learns of its addresses and errors through files.
     parser.add_argument("--unattended", action="store_true", help=SUPPRESS)
     parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
+    parser.add_argument("--copied-workspace", type=Path, help=SUPPRESS)
+    parser.set_defaults(fleet=None)  # `loscar resume` passes the hosts that the run has had.
     options.add_training_command(parser)
     options.add_dataclass_options(parser, WorkerOptions, "name", "link", "metadata")
     options.add_extra_buffers_option(parser)
@@ -148,13 +153,15 @@ def _check_options(args: Namespace) -> None:
 
 def run(args: Namespace) -> int:
     _check_options(args)
+    started_at = time.time()
+    arguments = _list_arguments(args)
     args.link = options.read_dataclass_options(WorkerOptions, args, "link")["link"]
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.
     local_name = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
     run_options |= {"init_from": args.init_from or False, "main_worker": args.main_worker or False}
-    invocation = Invocation.describe(args.command, run_options)
+    invocation = Invocation.describe(args.command, run_options, arguments)
 
     # A run may be going on already, under another command or on its main host.
     remote = find_remote_run(args.output, args.run_name)
@@ -171,7 +178,7 @@ def run(args: Namespace) -> int:
     _check_server_location(run_dir, main_host)
     saved = None if selected.is_new else _read_kept_config(args, run_dir)
     if plan is not None and main_host:
-        launch = partial(_watch, args, selected, plan, _choose_ports(args, history, host="127.0.0.1"))
+        launch = partial(watch, args, selected, plan, _choose_ports(args, history, host="127.0.0.1"))
     else:
         settings = _make_server_settings(args, run_dir, local_name, history)
         if not args.no_split_work:  # The scripts need the seed before the server is ready.
@@ -181,6 +188,8 @@ def run(args: Namespace) -> int:
     history.uses_nat = args.nat
     history.record(selected.name, invocation)
     make_private_dir(run_dir)
+    if find_modification_times(run_dir, PAUSE_FILE).get(run_dir / PAUSE_FILE, started_at) < started_at:
+        (run_dir / PAUSE_FILE).unlink(missing_ok=True)  # A `loscar pause` that was killed has left it.
     if args.output.name == LAUNCH_DIR.name:  # Any other directory may hold files that the user shares.
         make_private_dir(args.output)
     shutil.rmtree(run_dir / HOSTS_DIR, ignore_errors=True)  # The status must not show the hosts of an earlier launch.
@@ -196,6 +205,34 @@ def run(args: Namespace) -> int:
         has_model = has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir) or find_remote_run(args.output)
         if may_discard and not has_model and not any(log.stat().st_size for log in run_dir.glob("logs/worker-*")):
             history.discard(selected.name)
+
+
+def _list_arguments(args: Namespace) -> list[str]:
+    """Return the options with which `loscar resume` repeats this command."""
+    omitted = "command", "handler", "fleet", "log_level", "run_name"
+    given = {
+        name: ",".join(value) if name == "extra_buffers" else value
+        for name, value in vars(args).items()
+        if name not in omitted and value not in (None, []) and not isinstance(value, options.DefaultOptionValue)
+    }
+    return options.to_arguments(given)
+
+
+def parse_saved_launch(invocation: Invocation, run_dir: Path) -> Namespace:
+    """Return the arguments of a run's latest launch, and change to the working directory of that command."""
+    parser = ArgumentParser(prog="loscar launch")
+    add_arguments(parser)
+    args, _ = parser.parse_known_args(invocation.options if invocation.arguments is None else invocation.arguments)
+    args.command, args.run_name, args.log_level = invocation.command, run_dir.name, "info"
+    output = run_dir.parent.resolve()
+
+    # If that directory no longer leads to the runs, the project has moved here together with them.
+    has_moved = Path(invocation.directory, args.output).resolve() != output and args.output.resolve() == output
+    if os.path.isdir(invocation.directory) and not has_moved:
+        os.chdir(invocation.directory)
+    if args.output.resolve() != output:
+        args.output = output
+    return args
 
 
 def _plan_hosts(args: Namespace, local_name: str) -> FleetPlan | None:
@@ -256,7 +293,7 @@ def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only
     selected = history.select_running(invocation, args.run_name)
     if args.nat and not history.uses_nat:
         raise ConfigError(f"{selected.name} is still going on or unfetched, and was started without --nat").with_hint(
-            "omit --nat. To change that, pause the run with Ctrl+C in its first command or after attaching"
+            f"omit --nat. To change that, first use `loscar pause {selected.name}`"
         )
     if (remote := find_remote_run(args.output, selected.name)) is not None:
         _check_main_host_options(args, remote)
@@ -265,7 +302,7 @@ def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only
     args.nat = history.uses_nat  # The run's join URL then has no tunnel, so a new host needs the extra `nat` too.
     plan = FleetPlan(args, local_name, FleetRecord.read(args.output / selected.name))
     ports = (0, "") if is_only_adding else _choose_ports(args, history, host="127.0.0.1")
-    return event_loops.run(_watch(args, selected, plan, ports))
+    return event_loops.run(watch(args, selected, plan, ports))
 
 
 def _check_main_host_options(args: Namespace, remote: RemoteRun) -> None:
@@ -277,7 +314,7 @@ def _check_main_host_options(args: Namespace, remote: RemoteRun) -> None:
     if running is not None and (changed := [option for option in given if option not in running]):
         raise ConfigError(
             f"{remote.run_dir.name} is still going on or unfetched, and was started without {shlex.join(changed)}"
-        ).with_hint("omit these options. To change them, pause the run with Ctrl+C after attaching")
+        ).with_hint(f"omit these options. To change them, first use `loscar pause {remote.run_dir.name}`")
 
 
 def _check_server_options(args: Namespace, run_dir: Path) -> None:
@@ -338,8 +375,15 @@ def _wait_for_port(host: str, port: int) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-async def _watch(args: Namespace, selected: SelectedRun, plan: FleetPlan, ports: tuple[int, str]) -> int:
-    """Follow hosts whose server belongs to another command, and return the exit status of this one."""
+async def watch(
+    args: Namespace, selected: SelectedRun, plan: FleetPlan, ports: tuple[int, str] = (0, ""), *, pauses: bool = False
+) -> int:
+    """Follow hosts whose server belongs to another command, and return the exit status of this one.
+
+    Args:
+        ports: Where this machine makes a main host's server and dashboard available, if it does.
+        pauses: The argument of `Launch`.
+    """
     from loscar_cli.hosts.watching_machine import WatchingMachine
     from loscar_cli.launch.state_machine import Launch
     from loscar_cli.run_dir.report import add_final_host_states
@@ -348,19 +392,21 @@ async def _watch(args: Namespace, selected: SelectedRun, plan: FleetPlan, ports:
     # The other options concern this machine, or each host gets its own.
     server_options = _list_server_options(args) | dict.fromkeys(("dashboard", "run_name", "log_level"), False)
     server_arguments = options.to_arguments(server_options | {"no_split_work": args.no_split_work})
-    fleet, machines = plan.make_machines(selected, server_arguments, port=port, dashboard=dashboard)
+    fleet, machines = plan.make_machines(selected, server_arguments, port=port, dashboard=dashboard, pauses=pauses)
     if dashboard:
         fleet.remove_server_addresses()
         announce(*filter(None, [selected.note]), f"{selected.action} {selected.name} on {plan.main_host}.")
 
     hosts = [machine.make_progress(attaches=selected.is_running) for machine in machines.values()]
-    launch = Launch(selected.name, hosts, is_local=False, detaches=args.detach)
+    launch = Launch(selected.name, hosts, is_local=False, detaches=args.detach, pauses=pauses)
     outcome = await WatchingMachine(fleet).launch(launch, machines)
     if outcome.error is not None:
         raise outcome.error
-    if outcome.status is not None and launch.main is not None and (statuses := read_statuses(run_dir)):
+    statuses = read_statuses(find_latest_training(run_dir)) if outcome.status is not None and launch.main else []
+    if statuses and launch.main is not None:
         add_final_host_states(run_dir)
-        _announce_end(args, statuses[-1], outcome.status, run_dir, launch.main.failure)
+        if not pauses:
+            announce_end(args, statuses[-1], outcome.status or 0, run_dir, launch.main.failure)
     return outcome.status or 0
 
 
@@ -373,19 +419,23 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
 
     run_dir = args.output / selected.name
     server = LocalServer(settings, run_dir / "logs" / "server.log")
+    server.select_training(list_trainings(run_dir)[-1])
     if not args.unattended and lacks_only_results(run_dir):
         return await _write_results(server, run_dir)
     local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
+    join: dict[str, Any] = {"extra_buffers": args.extra_buffers or [], "metadata": parse_metadata(args.metadata)}
+    if RunDirectory.is_complete(run_dir):  # All workers must get through this training, because another may follow.
+        join["run_name"] = selected.name
     script = ScriptOptions(
         command=args.command,
         name=settings["main_worker"],
         num_workers=options.read_workers(args),
-        starts_only_first=RunDirectory.is_complete(run_dir),
+        is_launcher=True,
         model_path=run_dir / "model.safetensors",
         log_dir=run_dir / "logs",
         log_level=args.log_level,
         environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
-        join={"extra_buffers": args.extra_buffers or [], "metadata": parse_metadata(args.metadata)},
+        join=join,
         link=args.link,
         failure_dir=args.failure_dir,
     )
@@ -407,40 +457,32 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         if selected.note is not None:
             announce(selected.note)
         if not workers.has_main_exited:  # An invitation would hide the error of a script that has failed at once.
-            _announce_start(args, selected, addresses)
+            announce_start(args, selected, addresses)
 
-    def advise(status: int) -> list[str]:
-        return [_advise(args, run_dir, workers.failure, status, retry)]
+    def list_advice(status: int) -> list[str]:
+        return [advise(args, run_dir, workers.failure, status, retry)]
 
     hosts = [machine.make_progress(attaches=False) for machine in machines.values()]
     reconnect_wait_s = RECONNECT_WAIT_S if selected.is_taken_over else 0.0
     launch = Launch(selected.name, hosts, is_local=True, reconnect_wait_s=reconnect_wait_s)
-    local = LocalMachine(server, workers, local_url, run_dir, on_ready, advise)
+    local = LocalMachine(server, workers, local_url, run_dir, on_ready, list_advice, "keep_checkpoints" in settings)
     outcome = await local.launch(launch, machines, seed=None if args.no_split_work else settings["seed"])
     status = outcome.status or 0
     if outcome.run is not None:
-        if server.was_interrupted and outcome.run.phase == "finished" and not RunDirectory.is_complete(run_dir):
+        is_saved = RunDirectory.is_complete(find_training_dir(run_dir, outcome.run.training))
+        if server.was_interrupted and outcome.run.phase == "finished" and not is_saved:
             raise ResourceError(f"{run_dir.name} has finished, but its server was ended before it had saved the run")
         if (run_dir / HOSTS_DIR).exists():
             from loscar_cli.run_dir.report import add_final_host_states
 
             add_final_host_states(run_dir)
         if not args.unattended:
-            _announce_end(args, outcome.run, status, run_dir, workers.failure)
-        if not status and "keep_checkpoints" not in settings:
-            _release_checkpoints(outcome.run, run_dir)
+            announce_end(args, outcome.run, status, run_dir, workers.failure)
+        if not status and not local.keeps_checkpoints:
+            release_checkpoints(run_dir)
     if outcome.error is not None:
         raise outcome.error
     return status
-
-
-def _release_checkpoints(run: RunStatus, run_dir: Path) -> None:
-    """Keep only the last checkpoint of a run that has succeeded. After a divergence, the user may need others."""
-    from loscar_cli.monitor.run_state import find_run_state
-    from loscar_server.checkpoint import remove_earlier_checkpoints
-
-    if find_run_state(run).name == "finished" and RunDirectory.is_complete(run_dir):
-        remove_earlier_checkpoints(run_dir / "checkpoints")
 
 
 async def _write_results(server: LocalServer, run_dir: Path) -> int:
@@ -448,88 +490,8 @@ async def _write_results(server: LocalServer, run_dir: Path) -> int:
     await server.start()
     server.stop()
     await server.supervise()
+    model = find_latest_training(run_dir) / "model.safetensors"
     announce(
-        f"{run_dir.name} had finished, and its final model is now in {run_dir / 'model.safetensors'}.",
-        "To train again, repeat the command.",
+        f"{run_dir.name} had finished, and its final model is now in {model}.", "To train again, repeat the command."
     )
     return 0
-
-
-def _advise(args: Namespace, run_dir: Path, failure: FailureRecord | None, status: int, goal: str) -> str:
-    # A script may have exited by itself with a status that LOSCAR also uses.
-    status = failure.exit_code if status and failure else status
-    return advise_restart(run_dir, status, goal, is_named=args.run_name is not None and not args.unattended)
-
-
-def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, failure: FailureRecord | None) -> None:
-    """Say where the run's results are, and how to continue if the script has exited early with `status`.
-
-    Raises:
-        IncompleteRunError: If the script has succeeded, but the final model lacks too many micro-batches.
-    """
-    from loscar_cli.monitor.run_state import find_run_state
-    from loscar_cli.run_dir.integrity import read_saved_step
-    from loscar_core.split_work.ledger import MicroBatchCounts
-
-    advise = partial(_advise, args, run_dir, failure)
-    if run.phase == "finished":
-        announce(f"Report: {run_dir / 'report.html'}")
-        if find_run_state(run).name == "diverged":
-            (run_dir / SCRIPT_PENDING_FILE).unlink(missing_ok=True)  # The same command must not continue this run.
-            announce("The training has diverged, so there is no final model. Correct the cause, and start a new run.")
-        elif (run_dir / SCRIPT_PENDING_FILE).exists():
-            announce(
-                f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}.",
-                advise(status, "To give it to the script without training again"),
-                "To train again, choose a new --run-name.",
-            )
-        counts = run.micro_batches
-        num_missing = counts.get("never_trained", 0)
-        if not status and counts and MicroBatchCounts(counts["trained"], never_trained=num_missing).is_incomplete:
-            raise IncompleteRunError(f"the final model lacks {num_missing:,} micro-batches")
-    elif has_checkpoint(run_dir):
-        record = FleetRecord.read(run_dir)
-        place = f"on {record.main_host}" if record and record.main_host else f"in {run_dir}"
-        announce(f"Saved {run_dir.name} {place}. {advise(status, 'To continue it')}")
-        saved_step = None if record and record.main_host else read_saved_step(run_dir / "checkpoints")
-        if saved_step is not None and saved_step < run.step:
-            announce(f"The saved model has only {saved_step:,} of {run.step:,} steps, so the others may be repeated.")
-        if record is None:
-            announce("Other machines wait ten minutes for this run. Later, run their command again too.")
-    elif run.step:
-        announce(
-            f"{run_dir.name} has no checkpoint, so its {run.step:,} steps are lost unless another machine has them."
-        )
-
-
-def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
-    from loscar_cli.tls.join_urls import format_join_command, format_private_address_note
-
-    dashboard = format_dashboard_line(addresses["dashboard"], addresses["dashboard_file"])
-    if args.hosts is not None:
-        announce(f"{selected.action} {selected.name}.", dashboard)
-        return
-
-    arguments = []
-    if RunDirectory.is_complete(args.output / selected.name):
-        announce(f"Resuming {selected.name}, which is trained. To give its model to another machine's script too, run:")
-        arguments += ["--run-name", selected.name]
-    else:
-        announce(f"{selected.action} {selected.name}. To add a machine that has the same script and data, run there:")
-    if args.extra_buffers:
-        arguments += ["--extra-buffers", ",".join(args.extra_buffers)]
-    if args.metadata:
-        arguments += ["--metadata", args.metadata]
-    command = redact_command(args.command)
-    arguments += ["--", *command]
-    if announces_to_terminal():
-        announce(f"    {format_join_command(addresses['join'], arguments)}")
-    else:  # Other accounts may read a log.
-        url_file = args.output.absolute() / JoinUrlIssuer.URL_FILE
-        announce(f"    {shlex.join(['loscar', 'join', f'@{url_file}', *arguments])}")
-        announce("That file has the secret join URL. Copy it to a machine that does not share this disk.")
-    if command != args.command:
-        announce(f"Replace {PLACEHOLDER} by the value from your command, which looks like a secret.")
-    if (note := format_private_address_note(addresses["join"])) is not None:
-        announce(note)
-    announce(dashboard)

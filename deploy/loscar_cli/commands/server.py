@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
-from argparse import ArgumentParser, Namespace
+from argparse import SUPPRESS, ArgumentParser, Namespace
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -27,7 +29,10 @@ from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
+    import grpc
+
     from loscar_cli.monitor.dashboard.app import Dashboard
+    from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
 
@@ -46,6 +51,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     options.add_log_format_option(parser)
     options.add_muted_option(parser)
+    parser.add_argument("--copied-workspace", type=Path, help=SUPPRESS)  # A second host backs this one up.
     options.add_script_seed_option(parser)
     options.add_run_config(parser, "seed")
     options.add_timeout_options(parser)
@@ -72,6 +78,7 @@ def run(args: Namespace) -> int:
         from loscar_cli.run_dir.integrity import read_saved_config
         from loscar_cli.run_dir.seed import choose_seed
         from loscar_cli.run_dir.server_writer import ServerRunWriter
+        from loscar_cli.run_dir.training_records import list_training_keys
         from loscar_cli.run_dir.writer import RunDirectory
         from loscar_cli.tls.join_urls import (
             enable_join_urls,
@@ -127,6 +134,10 @@ def run(args: Namespace) -> int:
         def on_ready(process: ServerProcess) -> None:
             warnings.connect(process.service.machine.accountant.add_condition)
             tasks.append(asyncio.create_task(log_progress(process.service.current_status), name="progress log"))
+            # The only training of a command continues with any arguments, unless it has finished.
+            if server.training > 1 or (server.training and run_writer is None):
+                launch_dir = args.output.parent if server.training > 1 else args.output
+                process.service.training_keys = list_training_keys(launch_dir, server.training)
             if run_writer is not None:
                 run_writer.start(process.service)
             info = {"listening": process.address, "run_id": process.service.machine.run_id.hex()}
@@ -157,7 +168,8 @@ def run(args: Namespace) -> int:
 
         async def serve_and_write() -> bool:
             try:
-                paused = await serve(server, on_ready, metrics, _notify_parent if args.exit_with_parent else None)
+                notify = _notify_parent if args.exit_with_parent else None
+                paused = await serve(server, on_ready, metrics, notify, partial(_make_copy_handlers, args))
             finally:
                 if dashboard is not None:
                     await dashboard.finish()
@@ -168,6 +180,17 @@ def run(args: Namespace) -> int:
         paused = event_loops.run(serve_and_write())
     # Exit as if killed by SIGTERM, so that a script or supervisor can see that the run has not finished.
     return 128 + signal.SIGTERM if paused else 0
+
+
+def _make_copy_handlers(args: Namespace, service: ParameterService) -> list[grpc.GenericRpcHandler]:
+    if args.copied_workspace is None:
+        return []
+    from loscar_cli.hosts.remote.workspace import COPY_KEY_VARIABLE, Workspace
+    from loscar_cli.hosts.run_copy import CopySource
+    from loscar_core.project.trainings import split_training
+
+    name, key = split_training(args.run_name)[0], os.environ[COPY_KEY_VARIABLE]
+    return [CopySource(Workspace(args.copied_workspace), name, key, service.admission).make_rpc_handler()]
 
 
 def _notify_parent(text: str) -> None:

@@ -31,7 +31,8 @@ class FleetFiles:
         is_new_run: Whether the command begins the run.
         is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
         changed_files: A clause that names the run's inputs that have changed while it is going on, or None.
-        server_port, dashboard: Where this machine makes a main host's server and dashboard available.
+        server_port, dashboard: Where this machine makes a main host's server and dashboard available, if it does.
+        shows_dashboard: Whether that lasts long enough for the user to get the dashboard's link.
     """
 
     record: FleetRecord
@@ -45,6 +46,7 @@ class FleetFiles:
     changed_files: str | None
     server_port: int
     dashboard: str
+    shows_dashboard: bool
 
     @property
     def _url_files(self) -> tuple[Path, Path]:

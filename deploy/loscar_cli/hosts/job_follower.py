@@ -71,7 +71,7 @@ class JobFollower:
         self._warn_about(report, workspace)
         if report.addresses is not None:
             self._sent_states = states
-            if not self._is_forwarded:
+            if fleet.dashboard and not self._is_forwarded:
                 await self._forward_server(session, report.addresses)
         # Once the output is up to date, it has the cause of a failure. The host's other workers may train on.
         if not (report.has_more or self._reason):
@@ -103,7 +103,7 @@ class JobFollower:
         if self._hides_server:
             text = "SSH cannot forward a connection to the server, so `status`, `stop` and the dashboard fail here"
             self._warn(f"{text}; {FORWARDING_HINT}")
-        elif self._is_news(dashboard_line):
+        elif fleet.shows_dashboard and self._is_news(dashboard_line):
             announce(dashboard_line)
 
     def _warn_about(self, report: JobReport, workspace: Workspace) -> None:

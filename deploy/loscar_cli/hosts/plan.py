@@ -6,6 +6,7 @@ import hashlib
 import logging
 import os
 import re
+import secrets
 import shutil
 import time
 import uuid
@@ -24,6 +25,7 @@ from loscar_cli.hosts.host_files import claim_host
 from loscar_cli.hosts.project_files import ProjectFiles, list_launcher_files
 from loscar_cli.hosts.project_variables import ProjectVariables
 from loscar_cli.hosts.remote.messages import JobSpec
+from loscar_cli.hosts.remote.workspace import COPY_KEY_VARIABLE
 from loscar_cli.hosts.ssh_machine import SshMachine
 from loscar_cli.hosts.wheels import pack_wheel
 from loscar_cli.launch.requirements import read_requirements
@@ -31,7 +33,6 @@ from loscar_cli.launch.run_history import SelectedRun, find_changed_files
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
-from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
 from loscar_core.project.used_files import UsedFiles
 from loscar_core.split_work.script_comparison import list_option_keys
@@ -109,7 +110,8 @@ class FleetPlan:
 
         # A host would notice a missing script only after minutes of installation.
         script = Path("".join(self._command[1:2]))
-        if script.suffix == ".py" and not script.is_absolute() and script not in self._files.copied:
+        is_missing = script.suffix == ".py" and not script.is_absolute() and script not in self._files.copied
+        if is_missing and self.given_hosts:
             raise ConfigError(f"{script} is not among the files that the hosts get").with_hint(
                 "check its spelling, launch in a directory that contains it, and add --include if Git ignores it or it "
                 "holds a key"
@@ -118,13 +120,20 @@ class FleetPlan:
         require_package("pip", "worker", "--hosts")
 
     def make_machines(
-        self, selected: SelectedRun, server_arguments: list[str], *, port: int = 0, dashboard: str = ""
+        self,
+        selected: SelectedRun,
+        server_arguments: list[str],
+        *,
+        port: int = 0,
+        dashboard: str = "",
+        pauses: bool = False,
     ) -> tuple[FleetFiles, dict[str, SshMachine]]:
         """Pack the wheels, record the hosts, say what is not copied, and return the hosts that this command follows.
 
         Args:
             server_arguments: The options that a main host's `loscar launch` gets beside those of its workers.
             port, dashboard: Where this machine makes that host's server and dashboard available.
+            pauses: Whether the command only ends the jobs of a run that is going on.
 
         Raises:
             ConfigError: If other commands follow all hosts already.
@@ -134,6 +143,8 @@ class FleetPlan:
         project_id = re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}"
         record = FleetRecord.read(run_dir) or FleetRecord(self._config, project_id, self.main_host)
         record.config, record.main_host = self._config, self.main_host
+        if not selected.is_running:
+            record.copy_key = "" if self.main_host is None else record.copy_key or secrets.token_hex(16)
         fleet = FleetFiles(
             record=record,
             files=self._files,
@@ -146,12 +157,11 @@ class FleetPlan:
             changed_files=find_changed_files(run_dir) if selected.is_running else None,
             server_port=port,
             dashboard=dashboard,
+            shows_dashboard=not self._args.detach,
         )
 
-        # A trained run is resumed only to give its model to the main worker's script.
-        names = list(self._config.hosts if dashboard or not selected.is_running else self.given_hosts)
-        if RunDirectory.is_complete(run_dir):
-            names = [name for name in names if name == self.main_host]
+        is_only_adding = selected.is_running and not (dashboard or pauses)
+        names = list(self.given_hosts if is_only_adding else self._config.hosts)
         (run_dir / "logs").mkdir(parents=True, exist_ok=True)
         names = [name for name in names if _is_unclaimed(run_dir, name)]
         if selected.is_running and not names:
@@ -161,10 +171,13 @@ class FleetPlan:
 
         wheels = [pack_wheel(name, fleet.wheel_dir).name for name in ("loscar", "pip")]
         specs = {name: self._make_spec(name, run_dir, wheels, server_arguments) for name in names}
+        for name, spec in specs.items():
+            if record.copy_key and name in (record.main_host, record.find_copy_host()):
+                spec.variables = {**spec.variables, COPY_KEY_VARIABLE: record.copy_key}
         if not selected.is_running:  # The status must not show the hosts of an earlier launch.
             (run_dir / FLEET_FILE).unlink(missing_ok=True)
         record.write(run_dir)
-        if not selected.is_running or not dashboard:
+        if is_only_adding or not selected.is_running:
             self._announce_files(names)
         return fleet, {name: SshMachine(name, spec, fleet) for name, spec in specs.items()}
 
@@ -215,6 +228,9 @@ class FleetPlan:
 
 def _read_config(args: Namespace) -> FleetConfig:
     """Combine the hosts with the options that add to their file."""
+    if args.fleet is not None:
+        config: FleetConfig = args.fleet
+        return config
     config = FleetConfig({}) if args.hosts is None else read_fleet_config(args.hosts)
     config.include += args.include or []
     config.pass_env += args.env or []

@@ -59,7 +59,12 @@ def list_launcher_files(output: Path) -> list[Path]:
 
 
 def adopt_results(
-    download: Path, baseline: Mapping[str, FileStamp], launched_ns: int, backup_dir: Path, protected: Collection[Path]
+    download: Path,
+    baseline: Mapping[str, FileStamp],
+    launched_ns: int,
+    backup_dir: Path,
+    protected: Collection[Path],
+    previews: Collection[str] = (),
 ) -> dict[str, str]:
     """Move the files in `download` into the project, as if the script had run here.
 
@@ -70,6 +75,7 @@ def adopt_results(
         launched_ns: The Unix time of the launch, in nanoseconds.
         backup_dir: Directory that receives the replaced files. It is created only if there are any.
         protected: Files and directories that no result may change.
+        previews: The files that are earlier versions of the same results, and so need no backup.
 
     Returns:
         The results that stay in `download`, each with the reason. Without any, that directory is removed.
@@ -80,7 +86,7 @@ def adopt_results(
         source, target = download / name, Path(name)
         try:
             _check_location(target, protected)
-            if os.path.lexists(target) and not _has_same_content(source, target):
+            if os.path.lexists(target) and name not in previews and not _has_same_content(source, target):
                 _check_replaceable(target, baseline.get(name), launched_ns)
                 _move(target, backup_dir / name)
             _move(source, target)

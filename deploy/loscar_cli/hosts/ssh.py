@@ -41,11 +41,12 @@ EXIT_TIMEOUT_S = 2.0
 MAX_REPLY_BYTES = 1 << 30
 
 AGENT_MODULES = (
+    *(f"loscar_core.project.{name}" for name in ("trainings", "used_files")),
     "loscar_proto.formats.version",
     "loscar_proto.migration.workspaces",
     *(f"loscar_cli.launch.{name}" for name in ("job_state", "pins", "virtual_environment")),
     *(f"loscar_cli.hosts.remote.{name}" for name in ("workspace", "messages", "installation", "tunnel", "job")),
-    "loscar_cli.hosts.remote.agent",
+    *(f"loscar_cli.hosts.remote.{name}" for name in ("whole_files", "survey", "agent")),
 )
 """The modules that run on a host. Each imports only the standard library and the modules before it."""
 
@@ -82,6 +83,10 @@ OnFile = Callable[[int], None] | None
 
 class SessionEndedError(HostError):
     """The connection has failed or the agent has exited. A new session may succeed."""
+
+
+class UnreachableError(SessionEndedError):
+    """The host has not answered, as opposed to refusing a key or having an unknown one."""
 
 
 class SshSession:
@@ -126,8 +131,8 @@ class SshSession:
         cause = " ".join(messages.splitlines()[-3:]) or "the SSH session has ended"
         if status in (OLD_PYTHON_STATUS, *SHELL_ERROR_STATUSES):
             return HostError(cause, "install Python 3.10 or newer there, or give its path as `python` in a hosts file")
-        remedy = next(remedy for phrase, remedy in SSH_REMEDIES.items() if phrase in messages)
-        return SessionEndedError(cause, remedy.format(self._host.ssh))
+        phrase = next(phrase for phrase in SSH_REMEDIES if phrase in messages)
+        return (SessionEndedError if phrase else UnreachableError)(cause, SSH_REMEDIES[phrase].format(self._host.ssh))
 
     def _make_command(self, *options: str) -> list[str]:
         """Return the command for a further channel of this connection."""

@@ -14,12 +14,14 @@ from loscar_cli.hosts.host_files import HostFiles, claim_host
 from loscar_cli.hosts.job_follower import JobFollower
 from loscar_cli.hosts.remote.messages import JobSpec, Open, RemoveJob, StartJob
 from loscar_cli.hosts.remote.workspace import HostError, Workspace, describe_error
+from loscar_cli.hosts.run_files import list_newest_checkpoints
 from loscar_cli.hosts.ssh import SessionEndedError, open_session
 from loscar_cli.hosts.transfers import Transfers
 from loscar_cli.launch.events import Connected, Done, Event, Failed, HostEvent, JobChanged, Operation, Order, Poll, Save
 from loscar_cli.launch.host_progress import HostProgress
 from loscar_cli.run_dir.reader import read_statuses
 from loscar_core.errors import LoscarError
+from loscar_core.project.trainings import find_latest_training
 
 log = logging.getLogger("loscar")
 
@@ -80,6 +82,7 @@ class SshMachine:
         if operation is Operation.CONNECT:
             return await self._connect()
         transfers = Transfers(self._name, self._fleet, self._session, self._workspace)
+        downloads = transfers.downloads
         match operation:
             case Operation.COPY | Operation.RESTART if problem := self._fleet.record.config.find_unset_variable():
                 raise HostError(*problem)
@@ -89,14 +92,14 @@ class SshMachine:
             case Operation.RESTART:
                 await self._session.call(StartJob(self._spec))
             case Operation.FETCH:
-                await transfers.fetch_results(self._spec.launched_ns)
-                await transfers.fetch_run()
+                await downloads.fetch_results(self._spec.launched_ns)
+                self._fleet.record.has_checkpoint = bool(list_newest_checkpoints((await downloads.fetch_run()).paths))
                 with suppress(LoscarError):  # The files have arrived, and the command's report names a damaged one.
-                    return Done(next(reversed(read_statuses(self._fleet.run_dir)), None))
+                    return Done(next(reversed(read_statuses(find_latest_training(self._fleet.run_dir))), None))
                 return Done()
             case Operation.CLEAN:
                 await self._session.call(RemoveJob())
-                await (transfers.clean_up_run(self._spec) if self._spec.is_main else transfers.fetch_results(0))
+                await (downloads.clean_up_run(self._spec) if self._spec.is_main else downloads.fetch_results(0))
                 return Done()
         self._follower.on_new_job()
         return Done()

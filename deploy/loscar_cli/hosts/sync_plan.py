@@ -1,4 +1,4 @@
-"""Decides which files of the project are copied to a host, deleted or moved there, and fetched from it."""
+"""Decides which files of the project are copied to a host, and which are deleted or moved there."""
 
 from __future__ import annotations
 
@@ -11,28 +11,21 @@ Stamps = Mapping[str, FileStamp]
 
 
 class SyncPlan(NamedTuple):
-    """The steps before a new job, in their order. The results must be fetched first, and then the plan made again.
+    """The steps before a new job, in their order. The results of an earlier job must have been fetched.
 
     Attributes:
-        fetch: The files that a main worker's script has written.
         move_aside: The paths in the way that only the host has. rsync would replace them, even a whole directory.
         delete: The outdated files. Those that are no copies have been moved aside by then.
         manifest: The manifest from then on, which stays true if the copy is interrupted.
-        copy: The paths that rsync compares. Unlike a stamp, it notices new permissions.
     """
 
-    fetch: list[str]
     move_aside: list[str]
     delete: list[str]
     manifest: Manifest
-    copy: list[str]
 
 
 def plan_sync(manifest: Manifest, here: Stamps, there: Stamps, selected: set[str], *, is_new_run: bool) -> SyncPlan:
     """Plan how the host gets the `selected` paths. `here` must cover these and the manifest's originals."""
-    baseline = there if manifest.baseline is None else manifest.baseline
-    fetch = [path for path, stamp in there.items() if stamp and stamp != baseline.get(path)]
-
     # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old version
     # of an ignored file. Files that only the host has ever had, such as its downloads, stay.
     changed = {path for path, stamp in manifest.originals.items() if here.get(path) != stamp}
@@ -50,7 +43,7 @@ def plan_sync(manifest: Manifest, here: Stamps, there: Stamps, selected: set[str
     for path, stamp in files.items():
         copies[path] = [stamp, *(earlier for earlier in present.get(path, ()) if earlier != stamp)]
     delete = sorted(path for path in outdated if there.get(path))
-    return SyncPlan(sorted(fetch), sorted(move_aside), delete, Manifest(originals, copies), sorted(selected))
+    return SyncPlan(sorted(move_aside), delete, Manifest(originals, copies))
 
 
 def record_results(manifest: Manifest, here: Stamps, there: Stamps, adopted: Collection[str]) -> Manifest:

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Protocol
 
 from rich.live import Live
@@ -34,9 +35,17 @@ class Machine(Protocol):
 
 
 class Driver:
-    """Runs a launch in the current event loop. `machines` has this machine under the name `LOCAL`."""
+    """Runs a launch in the current event loop.
 
-    def __init__(self, launch: Launch, machines: Mapping[str, Machine]) -> None:
+    Args:
+        machines: The machines by name. That of this one is `LOCAL`.
+        pause_request: A file whose appearance counts as a signal, and that signal. None ignores such requests.
+    """
+
+    def __init__(
+        self, launch: Launch, machines: Mapping[str, Machine], pause_request: tuple[Path, signal.Signals] | None
+    ) -> None:
+        self._pause_request = pause_request
         self._launch = launch
         self._machines = machines
         self._loop = asyncio.get_running_loop()
@@ -56,6 +65,9 @@ class Driver:
         try:
             while not (await asyncio.wait([self._exit], timeout=TICK_INTERVAL_S))[0]:
                 self._report(Tick())
+                if self._pause_request is not None and self._pause_request[0].exists():
+                    self._pause_request[0].unlink(missing_ok=True)
+                    self._report(self._pause_request[1])
                 for task in tasks:
                     if task.done() and not task.cancelled():
                         task.result()

@@ -22,6 +22,7 @@ class LocalState:
 
     Attributes:
         worker_names: The names of its workers.
+        training: The number of the latest training whose run the first worker has asked for, or 0.
         early_status: The exit status of the first worker, while that has failed and the others still train.
         exit_status: The command's exit status, once all workers have exited.
         is_claimed: Whether another `launch` has asked for the run that this machine has offered.
@@ -29,6 +30,7 @@ class LocalState:
     """
 
     worker_names: frozenset[str] = frozenset()
+    training: int = 0
     has_first_exited: bool = False
     early_status: int | None = None
     exit_status: int | None = None
@@ -112,7 +114,7 @@ class Save(NamedTuple):
 
 
 class LocalAction(Enum):
-    """What this machine does, apart from `OfferRun` and passing a signal to its workers."""
+    """What this machine does, apart from `OfferRun`, `ServeTraining` and passing a signal to its workers."""
 
     TRAIN = "let the workers join"
     SUMMARIZE = "print the summary of a finished run, and no further progress"
@@ -125,7 +127,14 @@ class OfferRun(NamedTuple):
     exit_status: int
 
 
-Order = Operation | Poll | Save | LocalAction | OfferRun | signal.Signals
+class ServeTraining(NamedTuple):
+    """Replace the server by one for a further training, which waits for at most `max_awaited` workers."""
+
+    number: int
+    max_awaited: int
+
+
+Order = Operation | Poll | Save | LocalAction | OfferRun | ServeTraining | signal.Signals
 
 LOCAL = ""
 """The name of this machine in `Perform`."""

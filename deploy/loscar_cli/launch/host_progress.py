@@ -24,6 +24,7 @@ from loscar_cli.launch.failure_cause import append_cause
 from loscar_cli.launch.job_state import JobState
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine
+from loscar_cli.monitor.columns import format_columns
 from loscar_core.errors import ServerLostError, WorkerFailedError
 from loscar_core.project.script_report import FailureRecord
 from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus
@@ -278,5 +279,4 @@ def format_table(hosts: Sequence[HostProgress]) -> list[str]:
         state = f"{host.status.state}, main worker" if host.is_main else host.status.state
         cells = host.job.device, host.session.python_version, host.job.torch_version
         rows.append([host.name, *(cell or "–" for cell in cells), (host.is_preparing and host.progress) or state])
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return format_columns(rows)

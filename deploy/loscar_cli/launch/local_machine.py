@@ -10,13 +10,15 @@ from pathlib import Path
 from typing import Any
 
 from loscar_cli.launch.driver import Driver, Machine
-from loscar_cli.launch.events import LOCAL, Event, Exit, LocalAction, LocalState, OfferRun, Order
+from loscar_cli.launch.events import LOCAL, Event, Exit, LocalAction, LocalState, OfferRun, Order, ServeTraining
 from loscar_cli.launch.local_server import LocalServer
-from loscar_cli.launch.run_history import VACANCY_FILE
+from loscar_cli.launch.run_history import PAUSE_FILE, VACANCY_FILE
 from loscar_cli.launch.run_monitor import monitor_run
 from loscar_cli.launch.script import ScriptWorkers
 from loscar_cli.launch.state_machine import Launch
 from loscar_cli.log_format import announce
+from loscar_cli.run_dir.training_records import record_trainings, release_checkpoints
+from loscar_core.project.script_report import Report
 from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.auth import ClientSecurity
 
@@ -32,6 +34,7 @@ class LocalMachine:
         address: The server's address for this machine, in the syntax of `parse_server`.
         on_ready: Receives the addresses that the server announces, before the workers join.
         advise: Returns the lines to print if the first worker exits with the given status while others train on.
+        keeps_checkpoints: Whether a finished training keeps more than its last checkpoint.
     """
 
     server: LocalServer
@@ -40,11 +43,13 @@ class LocalMachine:
     run_dir: Path
     on_ready: Callable[[dict[str, str]], None]
     advise: Callable[[int], list[str]] = field(default=lambda _: [])
+    keeps_checkpoints: bool = True
 
     def __post_init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[Any]] = {}  # In the order in which their errors take precedence.
         self._vacancy = self.run_dir / VACANCY_FILE
         self._is_offered = False
+        self._trainings: dict[int, Report] = {}
 
     async def launch(self, launch: Launch, hosts: Mapping[str, Machine], seed: int | None) -> Exit:
         """Run a launch to its end. `seed` is that of the scripts, or None if each must read different batches.
@@ -52,7 +57,7 @@ class LocalMachine:
         Raises:
             LoscarError: If the server fails, or the command cannot be started or never joins.
         """
-        driver = Driver(launch, {LOCAL: self, **hosts})
+        driver = Driver(launch, {LOCAL: self, **hosts}, (self.run_dir / PAUSE_FILE, signal.SIGTERM))
         with self.workers.started(seed, on_signal=driver.on_signal):
             self._start("server", self._serve())
             outcome = await driver.run()
@@ -85,6 +90,11 @@ class LocalMachine:
                 self._is_offered = True
                 text = "The script has ended here, and the other workers continue. Ctrl+C saves the run and pauses it."
                 announce(text, *self.advise(status))
+            case ServeTraining(number, max_awaited):
+                if not self.keeps_checkpoints:
+                    release_checkpoints(self.run_dir)
+                self.server.select_training(number, max_awaited)
+                self.server.replace()
             case LocalAction.SUMMARIZE:
                 self._monitor.announce_summary()
                 self._monitor.is_muted = True
@@ -117,7 +127,11 @@ class LocalMachine:
     def _observe(self) -> None:
         ended = {name: task for name, task in self._tasks.items() if task.done() and not task.cancelled()}
         failed = {name for name, task in ended.items() if task.exception()}
+        if (trainings := self.workers.list_trainings()).keys() != self._trainings.keys():
+            self._trainings = trainings
+            record_trainings(self.run_dir, trainings)
         state = LocalState(
+            training=max(trainings, default=0),
             worker_names=frozenset(self.workers.names),
             has_first_exited=self.workers.has_main_exited,
             early_status=self.workers.status_before_others if "training" in self._tasks else None,

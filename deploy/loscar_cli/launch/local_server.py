@@ -1,4 +1,7 @@
-"""Runs the server of `loscar launch` or `loscar run` as a child process, and restarts it if it is killed."""
+"""Runs the server of `loscar launch` or `loscar run` as a child process, and restarts it if it is killed.
+
+Each training of a launched command gets a new process on the same ports.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import asyncio
 import json
 import logging
 import signal
+import sys
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -14,8 +18,9 @@ from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_cli.log_format import WarningLine, announce
-from loscar_cli.options import to_arguments
+from loscar_cli.options import parse_int, to_arguments
 from loscar_core.errors import InterruptedRunError, PortInUseError
+from loscar_core.project.trainings import find_training_dir, name_training
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_proto.rpc.address import check_port_free, is_loopback
 
@@ -74,7 +79,9 @@ class LocalServer:
     _output: asyncio.Task[bytes]
 
     def __init__(self, settings: Mapping[str, Any], log_file: Path) -> None:
-        self._arguments = [*to_arguments(settings), "--json"]
+        self._settings = settings
+        self._changes: dict[str, Any] = {}  # For the current training.
+        self._is_starting = self._is_replaced = False
         self._log_file = log_file
         self._stack = AsyncExitStack()
         self._is_stopping = False
@@ -82,12 +89,38 @@ class LocalServer:
 
     async def start(self) -> Any:
         """Start the server, and return the addresses that `loscar server --json` announces when it is ready."""
-        self._child = await start_child(
-            self._stack, "loscar_cli server", self._arguments, self._log_file, read_stdout=True
-        )
+        arguments = [*to_arguments({**self._settings, **self._changes}), "--json"]
+        self._is_starting, self._is_replaced = True, False
+        self._child = await start_child(self._stack, "loscar_cli server", arguments, self._log_file, read_stdout=True)
         addresses = await self._child.read_announcement()
         self._output = asyncio.create_task(self._show_notices(), name="server output")
+        self._is_starting = False
+        if self._is_stopping or self._is_replaced:  # A signal would have killed the process.
+            self._signal(signal.Signals["SIGUSR1"])
         return addresses
+
+    def select_training(self, number: int, max_awaited: int = sys.maxsize) -> None:
+        """Let the next process serve a training of a launch, and wait for at most `max_awaited` workers."""
+        launch_dir = Path(self._settings["output"])
+        directory = find_training_dir(launch_dir, number)
+        self._changes = {
+            "training": number,
+            "run_name": name_training(launch_dir.name, number),
+            "output": directory,
+            "checkpoint_dir": directory / "checkpoints",
+            "min_workers": min(parse_int("--min-workers", str(self._settings["min_workers"])), max_awaited),
+        }
+
+    def replace(self) -> None:
+        """Let the process save its run and exit, and then start one for the selected training."""
+        if not self._is_replaced:
+            self._is_replaced = True
+            self._signal(signal.Signals["SIGUSR1"])
+
+    def _signal(self, number: signal.Signals) -> None:
+        with suppress(ProcessLookupError):
+            if not self._is_starting:
+                self._child.process.send_signal(number)
 
     async def _show_notices(self) -> bytes:
         """Print the server's messages for the user until it exits. Return its last other line, which has its error."""
@@ -115,7 +148,10 @@ class LocalServer:
                 with suppress(OSError):  # A full disk must not end the run.
                     rotate_if_large(self._log_file)
             elif status in (0, PAUSED_EXIT_STATUS):
-                return
+                if self._is_stopping or not self._is_replaced:
+                    return
+                num_restarts = 0
+                await self.start()
             elif status == InterruptedRunError.exit_code and self._is_stopping:
                 self.was_interrupted = True
                 return
@@ -125,13 +161,11 @@ class LocalServer:
                 log.warning("the server was killed; starting it again")
                 num_restarts += 1
                 await self.start()
-                if self._is_stopping:  # The request may have reached the previous process.
-                    self._child.process.terminate()
 
     def stop(self) -> None:
         """Ask the server to save the run and exit. Further calls make it exit without waiting."""
         # A service manager may have sent SIGTERM to the server too, and a second SIGTERM would abort its checkpoint.
         number = signal.SIGTERM if self._is_stopping else signal.Signals["SIGUSR1"]
+        if self._is_stopping or not self._is_replaced:  # Otherwise it is saving its run already.
+            self._signal(number)
         self._is_stopping = True
-        with suppress(ProcessLookupError):
-            self._child.process.send_signal(number)

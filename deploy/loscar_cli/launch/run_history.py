@@ -11,6 +11,7 @@ import os
 import re
 import shlex
 import shutil
+import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -22,13 +23,13 @@ import msgspec
 
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.ownership import has_only_working_files, is_users_directory
-from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.run_dir.training_records import to_text
 from loscar_core.errors import ConfigError, ModelChangedError, UnreadableFileError
-from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.trainings import TRAININGS_FILE, has_launch_ended, list_trainings
 from loscar_core.project.used_files import UsedFiles, format_names
-from loscar_core.redaction import redact_command
+from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
-from loscar_core.system.claims import claiming, try_claim
+from loscar_core.system.claims import is_claimed, try_claim
 from loscar_proto.formats.stored_json import read_stored_json
 from loscar_proto.formats.version import record_format
 from loscar_proto.migration.directories import migrate_directory, require_known_format
@@ -42,6 +43,11 @@ HISTORY_FILE = "launch.json"
 
 VACANCY_FILE = "main-worker-vacant"
 """A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""
+
+PAUSE_FILE = "pause-requested"
+"""`loscar pause` creates this file in a run's directory, and the `launch` that has or follows the run deletes it."""
+
+GIT_TIMEOUT_S = 5.0
 
 INTERRUPTED_STATUSES = frozenset({0, 129, 130, 143})
 """Exit statuses of a script that has not failed: after its own exit, a closed terminal, Ctrl+C and SIGTERM."""
@@ -58,6 +64,10 @@ class Invocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         command_checksum: SHA-256 of the complete command, because what looks like a secret may be a setting.
         named_files: The existing files that the command names, which a shell or native code may read unobserved.
         unrecorded_options: The options whose values at the run's start are unknown, so that any value continues it.
+        arguments: All options of the latest `loscar launch` without their secrets, or None if they are unknown.
+        directory: The working directory of that command, or an empty string if it is unknown.
+        commit: The project's Git commit at the run's start, with "-dirty" after changes, or an empty string.
+        started_at: The Unix time of the run's start, or 0 if it is unknown.
     """
 
     command: list[str]
@@ -65,11 +75,27 @@ class Invocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     command_checksum: str
     named_files: list[str]
     unrecorded_options: list[str] = []
+    arguments: list[str] | None = None
+    directory: str = ""
+    commit: str = ""
+    started_at: float = 0.0
 
     @classmethod
-    def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
-        checksum = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
-        return cls(redact_command(command), sorted(to_arguments(options)), checksum, _find_named_files(command))
+    def describe(cls, command: Sequence[str], options: Mapping[str, Any], arguments: Sequence[str] = ()) -> Invocation:
+        return cls(
+            command=redact_command(command),
+            options=sorted(to_arguments(options)),
+            command_checksum=_compute_checksum(command),
+            named_files=_find_named_files(command),
+            arguments=[to_text(word) for word in redact_command(arguments)],
+            directory=to_text(os.getcwd()),
+        )
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the command can be repeated from this record, which lacks anything that looks like a secret."""
+        has_all_options = self.arguments is not None and PLACEHOLDER not in " ".join(self.arguments)
+        return has_all_options and self.command_checksum == _compute_checksum(self.command)
 
     def find_change(self, earlier: Invocation) -> str | None:
         """Return how this invocation differs from an earlier one, or None if it does not."""
@@ -90,9 +116,20 @@ class StoredHistory(msgspec.Struct, forbid_unknown_fields=True):
     uses_nat: bool = False
 
 
+def _compute_checksum(command: Sequence[str]) -> str:
+    return hashlib.sha256(ascii(list(command)).encode()).hexdigest()
+
+
+def _read_commit() -> str:
+    command = ["git", "--no-optional-locks", "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]
+    with suppress(OSError, subprocess.SubprocessError):
+        return subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=GIT_TIMEOUT_S).strip()
+    return ""
+
+
 def _is_unfinished(run_dir: Path) -> bool:
     require_known_format(run_dir)
-    return (run_dir / SCRIPT_PENDING_FILE).exists() or (run_dir.is_dir() and not RunDirectory.is_complete(run_dir))
+    return run_dir.is_dir() and not has_launch_ended(run_dir)
 
 
 def _check_if_unfinished(run_dir: Path) -> None:
@@ -103,7 +140,7 @@ def _check_if_unfinished(run_dir: Path) -> None:
         require_usable_files(run_dir)
 
 
-def _read_history(directory: Path) -> StoredHistory:
+def read_history(directory: Path) -> StoredHistory:
     """Migrate a directory and return its history, which may be empty. Raises ConfigError."""
     migrate_directory(directory, _check_if_unfinished)
     try:
@@ -117,10 +154,7 @@ def _read_history(directory: Path) -> StoredHistory:
 def is_served_elsewhere(directory: Path) -> bool:
     """Return whether another `loscar launch` runs in `directory`, and will not hand its run over."""
     latest = find_latest_run(directory)
-    if latest is None or (latest / VACANCY_FILE).exists():
-        return False
-    with claiming(directory, "launch") as is_free:
-        return not is_free
+    return latest is not None and not (latest / VACANCY_FILE).exists() and is_claimed(directory, "launch")
 
 
 def _find_named_files(command: Sequence[str]) -> list[str]:
@@ -143,7 +177,7 @@ def find_changed_files(run_dir: Path) -> str | None:
 
 def find_latest_run(directory: Path) -> Path | None:
     """Return the directory of the run that was launched last, or None. Raises ConfigError."""
-    name = next(reversed(_read_history(directory).runs), None)
+    name = next(reversed(read_history(directory).runs), None)
     return None if name is None else directory / name
 
 
@@ -199,7 +233,7 @@ class RunHistory:
         self._directory = directory
         migrate_directory(directory, _check_if_unfinished)  # A migration takes the claim itself.
         self._is_claimed = try_claim(directory, "launch")
-        history = _read_history(directory)
+        history = read_history(directory)
         self.port = history.port
         self.uses_nat = history.uses_nat
         self._runs = history.runs
@@ -248,12 +282,15 @@ class RunHistory:
         if name not in (None, latest) or invocation.command_checksum != earlier.command_checksum:
             raise ConfigError(
                 f"{latest} is still going on or unfetched, and runs `{shlex.join(earlier.command)}`"
-            ).with_hint("give that command to attach to it or to add hosts; `loscar stop` ends it")
+            ).with_hint(
+                f"`loscar pause {latest}` frees its machines and fetches its files. For other hosts, choose a new "
+                "--run-name. To train several settings in turn, launch a script that runs them all"
+            )
         for option in sorted({*invocation.options} - {*earlier.options}):
             if option.partition("=")[0] not in (*earlier.unrecorded_options, "--main-worker"):  # A host has two names.
                 raise ConfigError(
                     f"{latest} is still going on or unfetched, and was started without {redact_command([option])[0]}"
-                ).with_hint("omit the option to attach to it or to add hosts; `loscar stop` ends it")
+                ).with_hint(f"omit the option to attach to it or to add hosts, or first use `loscar pause {latest}`")
         return SelectedRun(latest, is_new=False, is_running=True)
 
     def _find_change(self, name: str, invocation: Invocation) -> str | None:
@@ -299,8 +336,14 @@ class RunHistory:
         for path in named_files:
             used_files.add_input(used_files.to_name(path))
 
-        self._runs.pop(name, None)
-        self._runs[name] = msgspec.structs.replace(invocation, named_files=named_files)
+        first = self._runs.pop(name, None)
+        is_corrected = first is not None and first.command_checksum != invocation.command_checksum
+        if is_corrected and list_trainings(self._directory / name) == [1]:  # New arguments are no other training then.
+            (self._directory / name / TRAININGS_FILE).unlink(missing_ok=True)
+        commit, started_at = (_read_commit(), time.time()) if first is None else (first.commit, first.started_at)
+        self._runs[name] = msgspec.structs.replace(
+            invocation, named_files=named_files, commit=commit, started_at=started_at
+        )
         self._save()
 
     def discard(self, name: str) -> None:

@@ -19,6 +19,7 @@ from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import list_summary_lines
 from loscar_core.errors import LoscarError
+from loscar_core.project.trainings import split_training
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus
 from loscar_core.system.claims import try_claim
@@ -92,6 +93,9 @@ class RunMonitor:
             except LoscarError:
                 await self._client.close()
                 return
+        is_same_launch = split_training(status.run_name)[0] == split_training(self.status.run_name)[0]
+        if is_same_launch and status.training > self.status.training > 0:
+            self._on_next_training(status)
         if status.run_id != self.status.run_id and self.status.elapsed_s >= 0:
             if not (self.is_finished or self._has_seen_other_run):
                 self._has_seen_other_run = True
@@ -106,6 +110,13 @@ class RunMonitor:
             self._announce(*self._log.update(status, self.own_names))
             if self.traffic_log is not None:
                 self._announce(*self.traffic_log.update(status, self.own_names, self._client.status_bytes))
+
+    def _on_next_training(self, status: RunStatus) -> None:
+        self.announce_summary()
+        self._announce(f"The command's next training is the run {status.run_name}.")
+        self.status, self._has_summarized, self._log = status, False, ProgressLog()
+        if self.traffic_log is not None:
+            self.traffic_log = TrafficLog()
 
     async def summarize(self) -> None:
         """Print the summary of the run if it has finished."""

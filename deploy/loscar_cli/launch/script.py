@@ -14,7 +14,6 @@ import math
 import os
 import signal
 import socket
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -27,22 +26,25 @@ from typing import Any
 
 from loscar import startup
 from loscar_cli.launch.emulated_link import ADDRESS_FILE, start_link
-from loscar_cli.launch.failure_cause import append_cause, explain_signal, read_log_end
+from loscar_cli.launch.failure_cause import explain_signal
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.project_copy import ProjectCopy, remove_abandoned_copies
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
 from loscar_cli.launch.worker_names import name_worker
+from loscar_cli.launch.worker_process import SIGNAL_STATUS_BASE, WorkerProcess
 from loscar_cli.link_spec import LinkSpec
 from loscar_cli.log_format import DetailLine, announce, divert_details, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.run_dir.seed import NUM_GENERATOR_SEEDS, derive_hash_seed
-from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
-from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
+from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions, WorkerOptions
+from loscar_core.errors import ConfigError, ResourceError
 from loscar_core.project import script_report
 from loscar_core.project.earlier_files import keep_earlier_files, remove_state_directory
-from loscar_core.project.script_report import FailureRecord, Orders, find_failure, read_reports
+from loscar_core.project.script_report import FailureRecord, Orders, Report
+from loscar_core.project.training_identity import hash_variables
+from loscar_core.project.trainings import BOUNDARY_FILE, SCRIPT_PENDING_FILE, split_training
 from loscar_core.project.used_files import RECORD_FILE, UsedFiles
 from loscar_core.system.atomic_files import check_writable, explain_write_error
 from loscar_core.system.claims import try_claim
@@ -50,7 +52,7 @@ from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.files import lock_exclusively
 from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.log_rotation import rotate_if_large
-from loscar_core.system.processes import forward_signal, start_command, to_exit_status
+from loscar_core.system.processes import start_command
 from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_core.system.spare_directory import SpareDirectory
 from loscar_proto.migration.directories import migrate_directory
@@ -65,7 +67,6 @@ MAX_EXTRA_HOLD_S = 60.0
 
 DETAIL_FILE = "details.log"
 EARLY_FAILURE_STEPS = 10
-SIGNAL_STATUS_BASE = 128
 
 
 def task_command(options: TaskOptions) -> list[str]:
@@ -86,7 +87,7 @@ class ScriptOptions:
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
         link: The link to emulate between each worker and the servers, or None.
-        starts_only_first: Whether the other workers are left out, because the run has nothing to train anymore.
+        is_launcher: Whether the first worker is the main worker of `loscar launch`, and keeps the run's results.
         failure_dir: Directory that receives `ScriptWorkers.failure` for the parent process, or None.
     """
 
@@ -101,49 +102,8 @@ class ScriptOptions:
     network: Mapping[str, Any] = field(default_factory=dict)
     link: LinkSpec | None = None
     exit_on_finish: bool = False
-    starts_only_first: bool = False
+    is_launcher: bool = False
     failure_dir: Path | None = None
-
-
-@dataclass
-class _Worker:
-    """One start of the command. `log_file` is None if its output goes to the terminal."""
-
-    name: str
-    process: subprocess.Popen[bytes]
-    report_dir: Path
-    log_file: Path | None
-
-    def has_joined(self) -> bool:
-        return any(report.joined_ns for report in read_reports(self.report_dir))
-
-    def is_joining(self) -> bool:
-        return any(report.is_joining for report in read_reports(self.report_dir))
-
-    def is_interrupted(self) -> bool:
-        return any(report.is_interrupted for report in read_reports(self.report_dir))
-
-    def _read_error(self) -> FailureRecord | None:
-        """Return the error of LOSCAR that has ended the command, or None if the exit status is the command's own."""
-        return find_failure(read_reports(self.report_dir)) if self.process.returncode in (0, 1) else None
-
-    def read_exit_status(self) -> int:
-        error = self._read_error()
-        return to_exit_status(self.process.returncode if error is None else error.exit_code)
-
-    def describe_failure(self) -> FailureRecord:
-        """Return why the command has exited with a status other than 0."""
-        status = self.read_exit_status()
-        event = f"worker {self.name} exited with status {status}"
-        if (error := self._read_error()) is not None:
-            return replace(error, message=f"{event}: {error.message}")
-        if status - SIGNAL_STATUS_BASE in signal.valid_signals():
-            cause = explain_signal(status - SIGNAL_STATUS_BASE)
-            return FailureRecord(status, f"{event}: {cause}" if cause else event)
-        if self.log_file is None:
-            return FailureRecord(WorkerFailedError.exit_code, event, lacks_cause=True)
-        message = append_cause(event, read_log_end(self.log_file))
-        return FailureRecord(WorkerFailedError.exit_code, message)
 
 
 class ScriptWorkers:
@@ -170,17 +130,15 @@ class ScriptWorkers:
         self._detail_file = divert_details(str(options.log_dir / DETAIL_FILE))
         self._model_path = _resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
-        if options.starts_only_first:
-            self._environments = self._environments[:1]
-        self._workers: list[_Worker] = []
-        self._was_signaled = False
+        self._workers: list[WorkerProcess] = []
+        self._orders: dict[str, Orders] = {}
         self._hold_deadline_s = math.inf
         self._created_s = time.monotonic()
         self._report_dirs: dict[str, Path] = {}
         self._postponed: list[tuple[ProjectCopy, Callable[[], None]]] = []
         state_root = {**os.environ, **options.environment}.get(script_report.STATE_DIR_ENV_VAR)
         self._state_root = Path(state_root or LAUNCH_DIR).absolute()
-        self._pending_file = self._state_root / script_report.SCRIPT_PENDING_FILE
+        self._pending_file = self._state_root / SCRIPT_PENDING_FILE
 
     @property
     def names(self) -> list[str]:
@@ -191,14 +149,19 @@ class ScriptWorkers:
     def status_before_others(self) -> int | None:
         """The exit status of the first worker if it has failed while others still train, and otherwise None."""
         first, *others = self._workers
-        if first.process.returncode is None or self.stop_signal or all(w.process.poll() is not None for w in others):
+        if first.process.returncode is None or self.stop_signal or all(worker.has_exited() for worker in others):
             return None
         return first.read_exit_status() or None
 
     @property
     def has_main_exited(self) -> bool:
         """Whether the command of the first worker has exited."""
-        return self._workers[0].process.poll() is not None
+        return self._workers[0].has_exited()
+
+    def list_trainings(self) -> dict[int, Report]:
+        """Return a report for each training whose run a launch's main worker has asked for."""
+        reports = self._workers[0].reports if self._options.is_launcher else []
+        return {number: report for report in reports for number in report.trainings}
 
     @contextmanager
     def started(
@@ -208,9 +171,9 @@ class ScriptWorkers:
         *,
         on_signal: Callable[[signal.Signals], None] | None = None,
     ) -> Iterator[None]:
-        """Start the workers, which pause after importing PyTorch until `wait`. Raises ConfigError on failure.
+        """Start the workers, which pause after importing PyTorch until `train`. Raises ConfigError on failure.
 
-        The workers that wait for the first one's data start in `wait`.
+        The workers that wait for the first one's data start in `train`.
 
         Args:
             seed: The seed of a run that splits the work. Other workers must read different batches, and get None.
@@ -290,9 +253,11 @@ class ScriptWorkers:
         may_be_main = monitor.status.config["split_work"] and self._assign_roles(monitor.status.main_worker)
         async with AsyncExitStack() as stack:
             await self._prepare_links(stack, monitor)
+            self._order_training(monitor)
+            stack.callback(asyncio.create_task(self._follow_trainings(monitor)).cancel)
             with warn_about_missing_hook(first.process.pid, first.has_joined) as lacks_hook:
                 status = await self.wait()
-        if may_be_main and not (first.read_exit_status() and monitor.status.config["split_work"]):
+        if (may_be_main or self._options.is_launcher) and not await self._may_continue(monitor):
             self._remove_finished_state()
 
         # Explain the failures whose cause the script's own output does not show.
@@ -305,16 +270,44 @@ class ScriptWorkers:
             log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
 
         await monitor.summarize()
-        records = [report.final_model for report in read_reports(first.report_dir) if report.final_model]
+        records = [report.final_model for report in first.reports if report.final_model]
         _log_final_model(records[-1] if records else None, succeeded=status == 0 and self.stop_signal is None)
         return status
 
-    def _order(self, names: Iterable[str], **changes: bool) -> None:
+    async def _may_continue(self, monitor: RunMonitor) -> bool:
+        """Return whether the command that has just ended may be repeated in order to complete its runs."""
+        has_failed = self._workers[0].read_exit_status() != 0
+        if not (self._state_root / BOUNDARY_FILE).exists():
+            return has_failed and bool(monitor.status.config["split_work"])
+        await monitor.refresh()  # A shell may succeed although its last training has failed.
+        return has_failed or not monitor.is_finished
+
+    def _order(self, names: Iterable[str], **changes: Any) -> None:
         """Change fields of these workers' `Orders`. Raises ResourceError."""
-        for directory in map(self._report_dirs.__getitem__, names):
-            if (orders := replace(Orders.read(directory), **changes)) != Orders.read(directory):
-                with explain_write_error(directory):
-                    orders.write(directory)
+        for name in names:
+            if (orders := replace(self._orders[name], **changes)) != self._orders[name]:
+                with explain_write_error(self._report_dirs[name]):
+                    orders.write(self._report_dirs[name])
+                self._orders[name] = orders
+
+    def _order_training(self, monitor: RunMonitor) -> None:
+        """Tell the scripts which training the server has, and whether a further one can still come."""
+        status = monitor.status
+        timeout_s = self._options.network.get("server_timeout_s", WorkerOptions().server_timeout_s)
+        is_lost = self.has_main_exited if self._options.is_launcher else monitor.silence_s > timeout_s
+        self._order(
+            self.names,
+            launch_name=split_training(status.run_name)[0],
+            training=status.training,
+            training_keys=status.training_keys,
+            is_server_lost=is_lost or self.stop_signal is not None,
+        )
+
+    async def _follow_trainings(self, monitor: RunMonitor) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            with suppress(ResourceError):  # The next pass tries again.
+                self._order_training(monitor)
 
     def _assign_roles(self, main_worker: str) -> bool:
         """Tell the workers that cannot be the main worker of a split run, and return whether the first one can.
@@ -348,6 +341,7 @@ class ScriptWorkers:
             SpareDirectory(marker.parent).clear()
             remove_state_directory(marker.parent)
         with suppress(OSError):
+            (self._state_root / BOUNDARY_FILE).unlink(missing_ok=True)
             self._pending_file.unlink()
             self._state_root.rmdir()
 
@@ -361,6 +355,7 @@ class ScriptWorkers:
     def _make_report_dir(self, name: str, stack: ExitStack) -> None:
         directory = tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True)
         report_dir = self._report_dirs[name] = Path(stack.enter_context(directory))
+        self._orders[name] = Orders()
         with suppress(OSError):
             lock_exclusively(stack.enter_context((report_dir / script_report.PARENT_LOCK_FILE).open("wb")).fileno())
 
@@ -376,6 +371,18 @@ class ScriptWorkers:
         """Start one worker, in `copy` or else in the project."""
         report_dir = self._report_dirs[name]
         has_terminal = not self._workers
+        environment = {
+            **({} if seed is None else {"PYTHONHASHSEED": str(derive_hash_seed(seed))}),
+            **os.environ,
+            **options.environment,
+            **variables,
+            "PYTHONPATH": os.pathsep.join([*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
+            "GRPC_ENABLE_FORK_SUPPORT": "0",
+        }
+        if copy is not None:
+            environment |= copy.list_variables(self._workers[0].process.pid if self._workers else None)
+        if options.link:
+            environment["LOSCAR_JOIN"] = f"@{report_dir / ADDRESS_FILE}"
         settings = {
             "exit_on_finish": options.exit_on_finish,
             "options": {**options.join, "name": name},
@@ -390,23 +397,14 @@ class ScriptWorkers:
                 **startup_settings(),
                 "seed": seed and seed % NUM_GENERATOR_SEEDS,
                 "project": str(Path.cwd()),
+                "directory": str(Path.cwd() if copy is None else copy.directory.resolve()),
+                "variables": hash_variables(environment),
+                "has_results": options.is_launcher and has_terminal,
                 "state_root": str(self._state_root),
                 "copy": copy and copy.describe(report_dir, options.log_dir, self._model_path),
             },
         }
-        environment = {
-            **({} if seed is None else {"PYTHONHASHSEED": str(derive_hash_seed(seed))}),
-            **os.environ,
-            **options.environment,
-            **variables,
-            script_report.ATTACH_ENV_VAR: json.dumps(settings),
-            "PYTHONPATH": os.pathsep.join([*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
-            "GRPC_ENABLE_FORK_SUPPORT": "0",
-        }
-        if copy is not None:
-            environment |= copy.list_variables(self._workers[0].process.pid if self._workers else None)
-        if options.link:
-            environment["LOSCAR_JOIN"] = f"@{report_dir / ADDRESS_FILE}"
+        environment[script_report.ATTACH_ENV_VAR] = json.dumps(settings)
         log_file = output = None
         if not has_terminal:
             options.log_dir.mkdir(parents=True, exist_ok=True)
@@ -418,9 +416,9 @@ class ScriptWorkers:
         except OSError as error:
             raise ConfigError(f"{options.command[0]}: {error.strerror}") from None
         stack.callback(process.terminate)  # This does nothing once the process has exited.
-        self._workers.append(_Worker(name, process, report_dir, log_file))
+        self._workers.append(WorkerProcess(name, process, report_dir, log_file))
 
-    async def _start_postponed(self) -> list[_Worker]:
+    async def _start_postponed(self) -> list[WorkerProcess]:
         """Start and return one waiting worker if the first is about to train, and so has downloaded its data."""
         first = self._workers[0]
         if not (self._postponed and first.is_joining()):
@@ -438,17 +436,17 @@ class ScriptWorkers:
     def _release_first(self) -> None:
         """Let the first worker join once the others do, so that the machine's workers begin their training together."""
         first, *others = self._workers
-        if not Orders.read(first.report_dir).is_held:
+        if not self._orders[first.name].is_held:
             return
-        are_ready = all(worker.process.poll() is not None or worker.is_joining() for worker in others)
+        are_ready = all(worker.has_exited() or worker.is_joining() for worker in others)
         if (are_ready and not self._postponed) or time.monotonic() >= self._hold_deadline_s:
             self._order([first.name], is_held=False)
 
     def stop(self, number: signal.Signals) -> None:
         """Pass on a signal that asks the workers to leave the run."""
         for worker in self._workers:
-            forward_signal(worker.process, number, (lambda: False) if self._was_signaled else worker.is_interrupted)
-        self.stop_signal, self._was_signaled = self.stop_signal or number, True
+            worker.stop(number)
+        self.stop_signal = self.stop_signal or number
 
     def record_failure(self, failure: FailureRecord) -> None:
         """Set `failure`, and pass it to the parent process. After a request to stop, no exit counts as a failure."""
@@ -473,13 +471,13 @@ class ScriptWorkers:
                     with suppress(OSError):  # A full disk must not end the run.
                         rotate_if_large(log_file)
 
-            for worker in [worker for worker in running if worker.process.poll() is not None]:
+            for worker in [worker for worker in running if worker.has_exited()]:
                 running.remove(worker)
                 status = self._on_exit(worker, running)
                 first_failure = first_failure or status
         return first_failure
 
-    def _on_exit(self, worker: _Worker, running: Sequence[_Worker]) -> int:
+    def _on_exit(self, worker: WorkerProcess, running: Sequence[WorkerProcess]) -> int:
         """Tell the user and the `running` workers about a worker's exit, and return its status, or 0 if harmless."""
         status = worker.read_exit_status()
         is_first = worker is self._workers[0]

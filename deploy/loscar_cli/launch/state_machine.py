@@ -24,12 +24,14 @@ from loscar_cli.launch.events import (
     LocalState,
     OfferRun,
     Perform,
+    ServeTraining,
 )
 from loscar_cli.launch.host_progress import Demand, HostPhase, HostProgress, format_table
 from loscar_cli.log_format import WarningLine
-from loscar_cli.monitor.run_state import OUTAGE_REASONS
+from loscar_cli.monitor.run_state import OUTAGE_REASONS, list_absences
 from loscar_cli.monitor.status_text import format_host_problems
 from loscar_core.errors import ConnectError, LoscarError, WorkerFailedError
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import RunStatus
 
 MAX_PREPARATION_WAIT_S = 1200.0
@@ -53,7 +55,13 @@ MAX_SILENCE_S = 5.0
 MAX_SERVER_OUTAGE_S = 600.0
 """A command that only adds hosts waits this long for the server, as the workers do by default."""
 
+MAX_REPLACEMENT_S = 30.0
+"""A launch's server that is silent for this long after its run will not return with a further training."""
+
 QUIET_STOP_S = 3.0
+
+STOP_REASON = "loscar stop"
+"""The reason with which a user ends a whole command, and not only its current training."""
 
 
 class Phase(IntEnum):
@@ -81,6 +89,7 @@ class Launch:
         is_local: Whether this machine has the server and the main worker. Otherwise they are on one of the `hosts`, or
             belong to another command.
         detaches: Whether to exit as soon as the hosts train.
+        pauses: Whether to stop the jobs of a run on a main host as soon as they are reached, and to start none.
         reconnect_wait_s: Seconds after the server's start for which the workers of an earlier server may still appear.
     """
 
@@ -91,6 +100,7 @@ class Launch:
         *,
         is_local: bool,
         detaches: bool = False,
+        pauses: bool = False,
         reconnect_wait_s: float = 0.0,
     ) -> None:
         self.hosts = hosts
@@ -99,11 +109,15 @@ class Launch:
         self._run_name = run_name
         self._is_local = is_local
         self._detaches = detaches
+        self._pauses = pauses
+        self._training = 0  # The latest one that the server was asked to serve.
+        self._served_s = math.inf  # When that was.
+        self._has_seen_training = False  # Whether the run was unfinished at some time during this command.
         self._reconnect_wait_s = reconnect_wait_s
         self._others = [host for host in hosts if not host.is_main]
         self._local = LocalState()
         self._run = RunStatus()
-        self._now_s = self._started_s = self._entered_s = self._answered_s = -math.inf
+        self._now_s = self._started_s = self._entered_s = self._answered_s = self._asked_s = -math.inf
         self._deadline_s = math.inf  # Of the current phase.
         self._stop_signal: signal.Signals | None = None
         self._must_leave = False  # Whether a signal has asked a watching command to exit without stopping the run.
@@ -140,7 +154,10 @@ class Launch:
                 yield from self._on_signal(event)
             case RunStatus():
                 self._run, self._answered_s = event, self._now_s
+                self._has_seen_training |= not self._is_finished
             case LocalState():
+                if event.training > self._local.training:
+                    self._asked_s = self._now_s
                 self._local = event
                 is_training = Phase.STARTING < self.phase <= Phase.FINISHING and self._stop_signal is None
                 if event.has_server_exited and is_training:
@@ -228,17 +245,24 @@ class Launch:
         failed = [host.has_ended and host.status.state == "failed" and not host.has_trained for host in self.hosts]
         return bool(failed) and all(failed)
 
+    @property
+    def _is_held_up(self) -> bool:
+        """Whether a further training has waited too long for some of the previous one's workers."""
+        run = self._run
+        lacks_workers = run.elapsed_s < 0 and 0 < len(run.members) < (run.min_workers or 0)
+        return lacks_workers and run.training == self._training and self._now_s > self._served_s + MAX_SERVER_OUTAGE_S
+
     def _find_demand(self, host: HostProgress) -> Demand:
         if host.is_main:
             if self.phase is Phase.STOPPING_SERVER:
                 return Demand.STOP
-            return Demand.LEAVE if self._is_stopping else Demand.TRAIN
+            return Demand.LEAVE if self._is_stopping else Demand.WAIT if self._pauses else Demand.TRAIN
         if self._is_stopping:
             return Demand.STOP
         if self._is_finished or self._is_server_gone:
             return Demand.FINISH
         is_serving = self._is_server_hidden or self._now_s < self._answered_s + MAX_SILENCE_S
-        return Demand.TRAIN if is_serving else Demand.WAIT
+        return Demand.TRAIN if is_serving and not self._pauses else Demand.WAIT
 
     # --- Phases ---------------------------------------------------------------------------------------------
 
@@ -259,10 +283,12 @@ class Launch:
                 self._start()
             case Phase.PREPARING:
                 yield from self._prepare()
+            case Phase.JOINING if self._pauses:
+                yield from self._pause()
             case Phase.JOINING:
                 yield from self._wait_for_batches()
             case Phase.TRAINING:
-                self._train()
+                yield from self._train()
             case Phase.SERVING:
                 yield from self._serve()
             case Phase.DETACHING:
@@ -324,21 +350,58 @@ class Launch:
                 yield Announce(f"{self._describe_training()} Ctrl+C removes only the hosts of this command.")
         self._enter(Phase.TRAINING)
 
+    def _pause(self) -> Iterator[Effect]:
+        assert self.main is not None
+        if not self._is_over:
+            if any(host.polled_s == -math.inf and not host.outage and host.has_job for host in self._list_running()):
+                return
+            if any(host.phase is HostPhase.CONNECTING and not host.outage for host in self.hosts):
+                return
+            if self.main.phase in (HostPhase.FETCHING, HostPhase.CLEANING):  # Its job has ended by itself.
+                return
+            yield from self._stop(signal.SIGINT)
+        self._enter(Phase.TRAINING)
+
     def _describe_training(self) -> str:
         running = self._list_running()
         names = ", ".join(host.name for host in running if host.has_joined or self._is_server_hidden)
         return f"{self._run_name} now runs on {names}." if names else "No host has begun to train."
 
-    def _train(self) -> None:
+    def _train(self) -> Iterator[Effect]:
         if self._is_local:
             if self._local.has_failed or self._local.early_status or self._local.exit_status is not None:
                 self._enter(Phase.SERVING)
+            elif self._local.training > max(self._training, self._run.training, 1) and not self._is_stopping:
+                yield from self._serve_next_training()
+            elif self._is_held_up and not self._is_stopping:
+                yield Announce(f"{self._run.run_name} begins without the workers that have not come.")
+                yield from self._serve_training(self._run.training, max_awaited=len(self._run.members))
             return
+        may_train_again = self._run.training and self._now_s < self._answered_s + MAX_REPLACEMENT_S
+        has_ended = self.main is None and self._is_finished and not may_train_again
         is_cut_off = self._is_server_gone and all(host.outage for host in self._list_running())
-        if self._is_stopping or self._have_jobs_ended or is_cut_off or (self.main is None and self._is_finished):
+        if self._is_stopping or self._have_jobs_ended or is_cut_off or has_ended:
             self._enter(Phase.FINISHING)
         elif self._detaches and (self._must_leave or self.main is None or self.main.phase is HostPhase.RUNNING):
             self._enter(Phase.DETACHING)
+
+    def _serve_next_training(self) -> Iterator[Effect]:
+        run = self._run
+        is_outdated = not self._is_finished and self._answered_s <= self._asked_s
+        if is_outdated and not self._has_waited(MAX_SILENCE_S):
+            return
+        if run.stop_reason == STOP_REASON and self._has_seen_training:
+            yield Announce("The run was stopped, so the command's further trainings do not begin.")
+            yield from self._stop(signal.SIGTERM)
+            return
+        # A machine that has dropped out must not hold up all further trainings.
+        names = {left.name for left in list_absences(run).values() if left.reason == LeaveReason.FINISHED}
+        names |= {member.name for member in run.members}
+        yield from self._serve_training(self._local.training, max_awaited=len(names) or 1)
+
+    def _serve_training(self, number: int, max_awaited: int) -> Iterator[Effect]:
+        self._training, self._served_s, self._deadline_s = number, self._now_s, math.inf
+        yield Perform(LOCAL, ServeTraining(number, max_awaited))
 
     def _serve(self) -> Iterator[Effect]:
         """After the script here has ended, wait until the other workers have finished or left."""
@@ -376,9 +439,8 @@ class Launch:
         yield from self._list_problems()
         yield Announce(self._describe_training())
         if self.main is not None:
-            yield Announce(
-                "Follow it with `loscar status` or `loscar logs`. Repeat the command to attach, or to fetch its files."
-            )
+            name = self._run_name
+            yield Announce(f"Follow it with `loscar status {name}`, and get its files with `loscar fetch {name}`.")
         for host in self._list_running():
             if host.job.uses_tunnel:
                 text = f"{host.name} has lost its tunnel, and trains again when you attach. --nat would avoid that"
@@ -429,7 +491,7 @@ class Launch:
             error = WorkerFailedError(f"every host has failed before its first step. {failures}").with_hint(hint)
         elif main is not None and main.has_job:
             text = f"{self._run_name} may still be running on {main.name}, and its files are not fetched"
-            error = ConnectError(text).with_hint("repeat the command to attach to it again")
+            error = ConnectError(text).with_hint(f"once that host answers, use `loscar attach {self._run_name}`")
         elif not (self._is_local or main) and any(host.status.state == "failed" for host in self.hosts):
             error = WorkerFailedError(failures).with_hint("correct the causes, and repeat the command")
         elif self._is_server_gone:

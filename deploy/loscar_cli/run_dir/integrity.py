@@ -7,7 +7,7 @@ from pathlib import Path
 
 from loscar_cli.options import explicit_options, read_run_config
 from loscar_cli.run_dir.reader import read_statuses, read_summary
-from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.trainings import SCRIPT_PENDING_FILE, find_latest_training
 from loscar_core.protocol.config import RunConfig
 from loscar_proto.formats.worker_state import require_intact_states
 from loscar_server.checkpoint import load_newest_checkpoint
@@ -16,9 +16,10 @@ from loscar_server.resume import require_same_options
 
 def require_usable_files(run_dir: Path) -> None:
     """Raise UnreadableFileError if a file that a run needs is damaged, or from a newer release."""
-    read_statuses(run_dir)
-    read_summary(run_dir)
-    for directory in filter(Path.is_dir, [run_dir / "checkpoints", *run_dir.glob("checkpoints-[0-9]*")]):
+    latest = find_latest_training(run_dir)
+    read_statuses(latest)
+    read_summary(latest)
+    for directory in filter(Path.is_dir, [latest / "checkpoints", *latest.glob("checkpoints-[0-9]*")]):
         load_newest_checkpoint(directory)
     require_intact_states(run_dir)
 
@@ -37,9 +38,10 @@ def read_saved_step(directory: Path) -> int | None:
 
 def lacks_only_results(run_dir: Path) -> bool:
     """Return whether a split run and its script have ended, but the server could not write the model or the summary."""
-    if (run_dir / SCRIPT_PENDING_FILE).exists() or not (run_dir / "checkpoints").is_dir():
+    directory = find_latest_training(run_dir) / "checkpoints"
+    if (run_dir / SCRIPT_PENDING_FILE).exists() or not directory.is_dir():
         return False
-    newest = load_newest_checkpoint(run_dir / "checkpoints")
+    newest = load_newest_checkpoint(directory)
     return newest is not None and newest.state.config.split_work and bool(newest.state.finish_reason)
 
 

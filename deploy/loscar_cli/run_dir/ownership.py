@@ -8,7 +8,7 @@ from pathlib import Path
 
 from loscar_cli.run_dir.reader import load_options
 from loscar_core.errors import LoscarError
-from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.trainings import SCRIPT_PENDING_FILE
 from loscar_core.project.used_files import RECORD_FILE
 from loscar_proto.migration.directories import require_known_format
 
@@ -24,7 +24,7 @@ RECORDED_OPTIONS = frozenset({"method", "final_round", "listen", "link"})
 WORKING_FILE = re.compile(
     r"config\.toml|metrics\.jsonl|report\.html|fleet\.json|used-files\.jsonl|script-pending|main-worker-vacant|"
     r"logs/(server|details|hosts|worker-.*)\.log|hosts/.*\.json|checkpoints/lock|state-[0-9a-f]+/.*|\.loscar-.*|"
-    r"tensorboard/events\..*|wandb-id"
+    r"tensorboard/events\..*|wandb-id|trainings\.json|pause-requested"
 )
 """The files that LOSCAR puts into the directory of a run that has no results yet."""
 

@@ -18,6 +18,7 @@ from loscar_cli.monitor.status_text import format_summary, format_title
 from loscar_cli.run_dir.reader import load_options, read_hosts, read_loss_curve, read_statuses, read_summary
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
+from loscar_core.project.trainings import find_latest_training
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
 from loscar_core.system.log_rotation import append_to_series
 from loscar_proto.convert.status_json import to_json
@@ -38,9 +39,10 @@ def write_report(run_dir: Path, page: Path | None = None) -> Path:
     return page
 
 
-def add_final_host_states(run_dir: Path) -> None:
+def add_final_host_states(launch_dir: Path) -> None:
     """Update a run's metrics, summary and report after its server has exited, because a host may have ended later."""
-    statuses, hosts = read_statuses(run_dir), read_hosts(run_dir)
+    run_dir = find_latest_training(launch_dir)
+    statuses, hosts = read_statuses(run_dir), read_hosts(launch_dir)
     if not statuses or statuses[-1].hosts == hosts:
         return
     append_to_series(run_dir / "metrics.jsonl", to_json(replace(statuses[-1], hosts=hosts)) + "\n", "elapsed_s")
@@ -57,12 +59,13 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     if not statuses:
         raise ConfigError(f"{run_dir} has no metrics of a started run: there is nothing to report")
     state = StatusHistory(statuses).since(0, is_live=False)
-    state["run"]["name"] = format_title(replace(statuses[-1], run_name=run_dir.resolve().name, run_id=""))
+    name = statuses[-1].run_name if statuses[-1].training > 1 else run_dir.resolve().name
+    state["run"]["name"] = format_title(replace(statuses[-1], run_name=name, run_id=""))
     state["gain"] = f"{format_summary(statuses[-1], lists_shares=False)}\n{_describe_settings(statuses[-1].config)}"
 
     summary = read_summary(run_dir) or {}
     tiles = {}
-    if summary.get("loss") is not None:
+    if summary.get("loss") is not None and summary.get("task") is not None:
         tiles["test loss"] = f"{summary['loss']:.4f}"
     if summary.get("accuracy") is not None:
         tiles["test accuracy"] = f"{summary['accuracy']:.1%}"

@@ -51,6 +51,7 @@ class ServerRunWriter:
             check_absent(args.output, RESULT_FILES)
         self._run_dir = RunDirectory(args.output, resume=True)
         self._args = args
+        self._launch_dir = args.output.parent if int(args.training) > 1 else args.output
         self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
         self._last_status = RunStatus()
 
@@ -72,7 +73,7 @@ class ServerRunWriter:
         self._trackers = open_trackers(self._args.report_to or (), run_dir.path, load_options(run_dir.path))
 
         self._service = service
-        service.hosts = read_hosts(self._run_dir.path)
+        service.hosts = read_hosts(self._launch_dir)
         self._hosts_task = asyncio.create_task(self._follow_hosts(), name="hosts")
         self._task = asyncio.get_running_loop().create_task(self._write_until_finished(service), name="run directory")
 
@@ -95,11 +96,11 @@ class ServerRunWriter:
     async def _follow_hosts(self) -> None:
         """Keep the hosts in the status up to date. A command may add one at any time."""
         while True:
-            self._service.hosts = await asyncio.to_thread(read_hosts, self._run_dir.path)
+            self._service.hosts = await asyncio.to_thread(read_hosts, self._launch_dir)
             await asyncio.sleep(STATUS_INTERVAL_S)
 
     def _record(self, status: RunStatus) -> None:
-        self._last_status = status
+        self._last_status = status = replace(status, training_keys=())  # The launch's directory has them.
         with self._best_effort:
             self._run_dir.append_metrics(status)
         if status.elapsed_s >= 0:

@@ -73,7 +73,7 @@ def build_summary(
         "final": config.final_round.value,
         "steps": collect("steps"),
         "wall_seconds": status.elapsed_s,
-        "loss": None,
+        "loss": status.loss,
         "accuracy": None,
         "target_loss": None,
         "seconds_to_target": None,

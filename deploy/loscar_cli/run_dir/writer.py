@@ -39,6 +39,8 @@ OPTIONS_EXCLUDED_FROM_CONFIG = {
     "json",
     "output",
     "server",
+    "training",
+    "copied_workspace",
 }
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -89,6 +90,18 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, *, i
             )
             file.writelines(as_bytes(_to_file_values(spec, chunk)) for chunk in chunks)
         file.flush()  # On a full disk, the user's file keeps its name.
+        if _is_in_the_way(path, header):
+            move_aside(path)
+
+
+def copy_model(source: Path, path: Path) -> None:
+    """Copy a file that `save_model` has written, with that function's care for any file at `path`."""
+    with source.open("rb") as original, open_atomic(path, is_shared=True) as file:
+        length = original.read(8)
+        header = length + original.read(min(int.from_bytes(length, "little"), source.stat().st_size))
+        file.write(header)
+        shutil.copyfileobj(original, file)
+        file.flush()
         if _is_in_the_way(path, header):
             move_aside(path)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-FORMAT_VERSION = 7
+FORMAT_VERSION = 8
 """Any change to a stored structure increments this. tests/stored_runs/README.md lists the further steps."""
 
 FORMAT_FILE = ".loscar-format"

@@ -27,11 +27,13 @@ class ClientSecurity:
         ca: PEM file of the CA that signed the server's certificate, `SYSTEM_CA`, or None to connect without TLS.
         insecure: Whether the token may be sent to another machine without TLS, and whether a client without a
             token may use another account's server on this machine.
+        training: The training of a launched command that calls with a join URL concern, or 0 for the current one.
     """
 
     token: str | None = None
     ca: Path | None = None
     insecure: bool = False
+    training: int = 0
 
 
 @dataclass(frozen=True, slots=True)

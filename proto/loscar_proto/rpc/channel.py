@@ -41,6 +41,9 @@ FETCH_MODEL_METHOD = f"/{SERVICE_NAME}/FetchModel"
 STOP_METHOD = f"/{SERVICE_NAME}/Stop"
 PROBE_LINK_METHOD = f"/{SERVICE_NAME}/ProbeLink"
 
+TRAINING_HEADER = "loscar-training"
+"""The metadata with which a call names the training of a launched command that it concerns."""
+
 HANDSHAKE_TIMEOUT_S = 10.0
 """Timeout of the exchange that fetches the certificate of a join URL's server, or the challenge of a local one."""
 
@@ -132,7 +135,7 @@ async def connect(
 
     Args:
         target: HOST:PORT or a `JoinUrl`.
-        security: Token and TLS settings; ignored for a join URL.
+        security: Token and TLS settings, which a join URL replaces with its own.
         has_heartbeats: Whether the caller detects a dead server by itself.
         server: An earlier result of `find_server` for this join URL, which saves two round trips.
         timeout_s: Time within which a server at a loopback address must send its challenge.
@@ -165,7 +168,8 @@ async def connect(
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
     options = _client_options(address, has_heartbeats=has_heartbeats)
     options.append(("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME))
-    return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
+    metadata = [*call_metadata(ClientSecurity(target.token)), (TRAINING_HEADER, str(security.training))]
+    return grpc.aio.secure_channel(address, credentials, options=options), metadata
 
 
 async def find_server(url: JoinUrl) -> tuple[str, bytes]:

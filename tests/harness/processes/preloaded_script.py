@@ -101,6 +101,7 @@ def run_script(command: list[str], environment: dict[str, str]) -> NoReturn:
     sys.path[0:1] = environment["PYTHONPATH"].split(os.pathsep)
     torch.seed()  # All forks would otherwise draw the same numbers.
     np.random.seed()
+    sys.orig_argv = command
     main = sys.modules["__main__"] = ModuleType("__main__")
     if first == "-c":
         sys.argv = ["-c", *arguments[1:]]

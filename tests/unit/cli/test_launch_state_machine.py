@@ -282,3 +282,14 @@ def test_command_that_only_adds_does_not_wait_forever_for_a_host_that_is_gone(is
     outcome = world.run(once(lambda: world.launch.phase is Phase.TRAINING, vanish), only_adds=True)
     assert (outcome.error is not None) == is_server_gone
     assert "a is unreachable" in "".join(world.lines)
+
+
+@pytest.mark.parametrize("waited_s", [0, 1, 20])
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_pause_fetches_the_files_and_starts_no_job(waited_s: float, has_rebooted: bool) -> None:
+    world = SCENARIOS["main host"].make_world()
+    (detach_and_reboot if has_rebooted else detach)(world)
+    world.wait(waited_s)
+    assert world.run(attaches=True, pauses=True).error is None
+    assert world.num_fetches == 1
+    assert [(host.job, host.num_begun) for host in world.hosts.values()] == [(None, 1)] * 2

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from loscar_cli.hosts.remote import messages
 from loscar_cli.hosts.remote.agent import Agent
-from loscar_cli.hosts.remote.workspace import Manifest, Workspace, list_files, read_stamps
+from loscar_cli.hosts.remote.workspace import Manifest, Workspace, list_files, list_results, read_stamps
 from loscar_cli.hosts.sync_plan import SyncPlan, plan_sync, record_results
 
 
@@ -28,7 +28,7 @@ class Host:
     def make_room(self, *selected: str) -> SyncPlan:
         manifest, there = self.agent.answer(messages.ListProject(list(selected)))
         plan = plan_sync(manifest, read_stamps([*selected, *manifest.originals]), there, set(selected), is_new_run=True)
-        if not plan.fetch:
+        if not list_results(manifest, there):
             self.agent.answer(messages.Rearrange(plan.manifest, plan.move_aside, plan.delete))
         return plan
 
@@ -113,10 +113,10 @@ def test_workspace_of_format_6_keeps_its_copies_and_its_unfetched_results(host: 
     write("out/model.pt", "result", host.project)
     host.agent.answer(messages.Open(str(host.root)))
     assert (host.root / "baseline.json").exists(), "`loscar status` must leave the file to a launch that is attached"
-    assert host.make_room().fetch == ["out/model.pt"]
+    assert list_results(*host.agent.answer(messages.ListProject([]))) == ["out/model.pt"]
     assert [path.name for path in host.root.glob("*.json")] == [Workspace(host.root).manifest.name]
     host.end_job()
-    assert host.make_room()[:3] == ([], [], ["train.py"])
+    assert host.make_room()[:2] == ([], ["train.py"])
 
 
 def test_damaged_list_of_format_6_is_refused_and_kept(host: Host) -> None:
@@ -144,7 +144,7 @@ def test_no_version_that_only_the_host_has_is_replaced_and_no_copy_is_kept(steps
         else:
             plan = plan_sync(manifest, here, there, set(here), is_new_run=True)
             assert all(there.pop(moved) in own for moved in plan.move_aside)
-            copied = plan.copy if action == "launch" else plan.copy[:number]
+            copied = sorted(here) if action == "launch" else sorted(here)[:number]
             assert not any(there.pop(replaced, None) in own for replaced in (*plan.delete, *copied))
             manifest, there = plan.manifest, there | {name: here[name] for name in copied}
             if action == "launch":

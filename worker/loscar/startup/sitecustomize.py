@@ -130,18 +130,28 @@ def _install_hint(settings: dict[str, Any]) -> str:
     return f"run: {python} -m ensurepip && {python} -m pip install {requirement}"
 
 
-def _read_seed() -> int | None:
-    """Return the seed that all machines share, or None in a pool's processes and in a further training."""
+def _begin_process() -> int | None:
+    """Prepare for a further training. Return the seed that all machines share, or None if this process has none."""
     arguments = " ".join(getattr(sys, "orig_argv", ()))
     if "from multiprocessing." in arguments or "loky.backend" in arguments:
         return None
     settings = json.loads(os.environ["LOSCAR_ATTACH"])
+    startup, report_dir = settings["startup"], Path(settings["report_dir"])
+    seed: int | None = startup.get("seed")
     with suppress(ImportError, SyntaxError):
-        from loscar_core.project.script_report import is_further_training
+        from loscar_core.project.script_report import Orders
+        from loscar_core.project.training_identity import compute_key, count_trainings, describe_start
 
-        if is_further_training(Path(settings["report_dir"])):
-            return None
-    seed: int | None = settings["startup"].get("seed")
+        describe_start()
+        if (number := count_trainings(report_dir)) == 1:
+            return seed
+        if startup["has_results"]:
+            from loscar_core.project.earlier_files import reach_boundary
+            from loscar_core.project.used_files import UsedFiles
+
+            reach_boundary(UsedFiles(Path(startup["project"]), Path(startup["state_root"])), number, compute_key())
+        # Repetitions of a script that sets no seed must differ.
+        return None if seed is None or not Orders.read(report_dir).training else (seed + number - 1) % 2**32
     return seed
 
 
@@ -179,7 +189,7 @@ if sys.version_info < (3, 12):
 # The environments of `loscar join` and of the script may each have a copy of this module. A process that has lost
 # the variable cannot join, and `loscar join` reports it because it has no hook.
 if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHook" for finder in sys.meta_path):
-    _seed = _read_seed()
+    _seed = _begin_process()
     if _seed is not None:
         random.seed(_seed)
     _watch_files()

@@ -8,27 +8,38 @@ import shutil
 import signal
 import socket
 import sys
+import tempfile
 import traceback
 from contextlib import suppress
 from dataclasses import is_dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, get_type_hints
+from urllib.parse import urlsplit
 
 from loscar_cli.hosts.remote import messages
 from loscar_cli.hosts.remote.installation import CHANGES_FILE
-from loscar_cli.hosts.remote.job import Job  # type: ignore[attr-defined,unused-ignore]  # Not on Windows.
+from loscar_cli.hosts.remote.job import Job, is_job_alive  # type: ignore[attr-defined,unused-ignore]  # Not on Windows.
+from loscar_cli.hosts.remote.survey import remove_paths, survey_host
+from loscar_cli.hosts.remote.whole_files import copy_whole_files, probe_written_files
 from loscar_cli.hosts.remote.workspace import (
+    CONTACT_FILE,
     FULL_DISK_HINT,
+    KEPT_PREFIX,
     LEASE_S,
+    FileStamp,
     HostError,
     Workspace,
     describe_error,
     find_unused_directory,
     list_files,
+    list_results,
     read_json,
     write_json,
 )
 from loscar_cli.launch.job_state import JobState
+from loscar_core.project.trainings import REPLAY_MARKER, TRAININGS_FILE, has_launch_ended, read_last_statuses
+from loscar_core.project.used_files import BACKUP_DIR
 from loscar_proto.formats.version import FORMAT_FILE, find_format_problem
 from loscar_proto.migration.workspaces import migrate_workspace
 
@@ -37,8 +48,8 @@ assert sys.platform != "win32"
 MAX_OUTPUT_BYTES = 1 << 18
 """Size of the output in one reply, which must not occupy a slow connection for long."""
 
-KEPT_PREFIX = "kept"
-"""Numbered directories with this name get the files that are in a launch's way, and that only this host has."""
+STAGING_PATIENCE_S = 3.0
+"""Time for which a fetch waits for the files that the script is writing."""
 
 
 class Agent:
@@ -62,6 +73,16 @@ class Agent:
                 _remove_run_files(self._workspace.runs / name, paths)
             case messages.FreeRunName(name):
                 return self._free_run_name(name)
+            case messages.StageResults(known):
+                return self._stage_results(known)
+            case messages.DescribeCopy(name):
+                return self._describe_copy(name)
+            case messages.AdoptCopy(name):
+                self._adopt_copy(name)
+            case messages.Survey(directory):
+                return survey_host(Path(directory).expanduser().resolve())
+            case messages.RemovePaths(directory, paths):
+                remove_paths(Workspace(Path(directory).expanduser().resolve()), paths)
             case messages.StartJob(spec):
                 self._start_job(spec)
             case messages.RemoveJob(keeps_files):
@@ -90,18 +111,76 @@ class Agent:
             last_run_dir=last.get("run_dir", ""),
             last_launched_ns=last.get("launched_ns", 0),
             job=messages.JobSpec(**last) if workspace.copied.exists() and "is_main" in last else None,
-            is_job_alive=self._is_job_alive(),
+            is_job_alive=is_job_alive(self._workspace),
             has_lease=workspace.lease.exists(),
+            copied_runs=[path.name for path in workspace.copies.glob("*")],
         )
 
+    def _read_last_run(self) -> str:
+        return Path(read_json(self._workspace.last_launch, {}).get("run_dir", "")).name
+
     def _describe_run(self, run_dir: Path) -> messages.RunFiles:
-        is_finished = (run_dir / "summary.json").exists()
-        addresses = read_json(self._workspace.addresses) if self._is_job_alive() else None
+        workspace = self._workspace
+        is_going_on = self._read_last_run() == run_dir.name and is_job_alive(workspace)
+        addresses = read_json(workspace.addresses) if is_going_on else None
+        files = list_files(run_dir) if run_dir.exists() else {}
         return messages.RunFiles(
-            paths=list(list_files(run_dir)) if run_dir.exists() else [],
-            last_status=(run_dir / "metrics.jsonl").read_text().split("\n")[-2] if is_finished else "",
+            paths=list(files),
+            num_bytes=sum(stamp[0] for stamp in files.values()),
+            statuses=list(read_last_statuses(run_dir).items()),
+            trainings=read_json(run_dir / TRAININGS_FILE, {}),
+            has_ended=has_launch_ended(run_dir),
+            is_going_on=is_going_on,
             addresses=addresses if addresses and _is_listening(addresses["dashboard"]) else None,
         )
+
+    def _stage_results(self, known: dict[str, FileStamp]) -> messages.StagedResults:
+        workspace, manifest = self._workspace, self._workspace.read_manifest()
+        files = workspace.list_project(manifest.originals)
+        changed = [path for path in list_results(manifest, files, known) if files[path] != known.get(path)]
+        if (workspace.runs / self._read_last_run() / BACKUP_DIR / REPLAY_MARKER).exists():
+            raise HostError("its restarted command is skipping through the finished trainings", "try again later")
+        directory = Path(tempfile.mkdtemp(prefix="staged-", dir=workspace.job))
+        try:
+            paths = [f"project/{path}" for path in changed]
+            left_out = copy_whole_files(
+                workspace.root, paths, directory, partial(probe_written_files, workspace), STAGING_PATIENCE_S
+            )
+        except BaseException:
+            shutil.rmtree(directory, ignore_errors=True)
+            raise
+        staged = [path for path in changed if os.path.lexists(directory / "project" / path)]
+        return messages.StagedResults(str(directory), staged, [path.removeprefix("project/") for path in left_out])
+
+    def _describe_copy(self, name: str) -> messages.RunCopy | None:
+        if (copy := self._workspace.find_copy(name)) is None:
+            return None
+        with tempfile.TemporaryFile(dir=copy.parent) as probe:  # A file server may have another clock.
+            now_s = os.fstat(probe.fileno()).st_mtime
+        contact = copy.with_name(CONTACT_FILE)
+        status = list(read_last_statuses(copy / "run").values())[-1]
+        silence_s = now_s - (contact if contact.exists() else copy).stat().st_mtime
+        return messages.RunCopy(status, now_s - copy.stat().st_mtime, silence_s)
+
+    def _adopt_copy(self, name: str) -> None:
+        """The copy stays until the run has ended, so that an interrupted request can be repeated."""
+        workspace, manifest = self._workspace, self._workspace.read_manifest()
+        last_run = self._read_last_run()
+        if last_run != name and (is_job_alive(workspace) or manifest.baseline is not None):
+            raise HostError(f"it is busy with run {last_run}", f"first use `loscar pause {last_run}`")
+        self._remove_job(keeps_files=False)
+        copy = workspace.find_copy(name)
+        assert copy is not None
+
+        if manifest.baseline is None:
+            manifest.baseline = workspace.list_project(manifest.originals)
+            write_json(workspace.manifest, vars(manifest))
+        for path in list_files(copy / "project"):
+            (workspace.project / path).parent.mkdir(parents=True, exist_ok=True)
+            (workspace.project / path).unlink(missing_ok=True)
+            shutil.copy2(copy / "project" / path, workspace.project / path, follow_symlinks=False)
+        self._free_run_name(name)  # The directory has the state of this host as a further worker.
+        shutil.copytree(copy / "run", workspace.runs / name)
 
     def _free_run_name(self, name: str) -> str | None:
         kept_dir = self._keep(self._workspace.runs / name)
@@ -131,7 +210,7 @@ class Agent:
         for path in map(Path, request.delete):
             # The installation of an editable package may have generated such a file, so pip must run again.
             if path.suffix in (".py", ".so"):
-                (workspace.root / "environment/installed").unlink(missing_ok=True)
+                (workspace.environment / "installed").unlink(missing_ok=True)
             with suppress(OSError):
                 (project / path).unlink(missing_ok=True)
                 for parent in path.parents[:-1]:
@@ -172,7 +251,7 @@ class Agent:
 
     def _poll(self, request: messages.PollJob) -> messages.JobReport:
         workspace = self._workspace
-        if request.route is not None and self._is_job_alive():
+        if request.route is not None and is_job_alive(self._workspace):
             write_json(workspace.tunnel_port, request.route[1])
             write_json(workspace.join_url, request.route[0])
         workspace.copied.touch()  # The launcher polls only after its copy.
@@ -191,7 +270,7 @@ class Agent:
 
     def _describe_job(self, offsets: dict[str, int]) -> messages.JobReport:
         # A job that has exited without a final state was either killed, or could not write that state.
-        workspace, is_alive = self._workspace, self._is_job_alive()
+        workspace, is_alive = self._workspace, is_job_alive(self._workspace)
         state = JobState(**read_json(workspace.state, {}))
         state.failure = read_json(workspace.failure)
         if not is_alive and state.phase != "ended":
@@ -208,13 +287,6 @@ class Agent:
             changed_packages=read_json(workspace.root / CHANGES_FILE, []) if state.has_ignored_lock else [],
         )
 
-    def _is_job_alive(self) -> bool:
-        # On NFS, a shared lock needs a file that is open for reading.
-        with self._workspace.lock.open("w+") as lock, suppress(BlockingIOError):
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Another session may be checking too.
-            return False
-        return True
-
     def _remove_job(self, *, keeps_files: bool) -> str | None:
         self._workspace.lease.unlink(missing_ok=True)
         with self._workspace.lock.open("w") as lock:
@@ -226,8 +298,8 @@ class Agent:
 
 
 def _is_listening(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), timeout=LEASE_S):
+    url = urlsplit(f"//{address}")
+    with suppress(OSError), socket.create_connection((url.hostname, url.port or 0), timeout=LEASE_S):
         return True
     return False
 

@@ -105,7 +105,7 @@ class Installation:
 
         index = f"{TORCH_INDEXES}/{choose_torch_build(self._gpus)}" if spec.torch_index is None else spec.torch_index
         self._environment = VirtualEnvironment(
-            workspace.root / "environment",
+            workspace.environment,
             inherits_packages=self._inherits_torch,
             torch_index=index,
             archives_digest=spec.archives_digest,

@@ -5,6 +5,7 @@ It belongs to no SSH session, and communicates with the agents only through the 
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
@@ -23,6 +24,7 @@ from loscar_cli.hosts.remote.installation import CHANGES_FILE, Installation
 from loscar_cli.hosts.remote.messages import JobSpec
 from loscar_cli.hosts.remote.tunnel import TunnelRelay
 from loscar_cli.hosts.remote.workspace import (
+    COPY_KEY_VARIABLE,
     LEASE_S,
     TUNNEL_PLACEHOLDER,
     HostError,
@@ -44,6 +46,14 @@ STOP_TIMEOUT_S = 60.0
 
 SERVER_STOP_TIMEOUT_S = 600.0
 """The same time on a main host, whose server then saves the run."""
+
+
+def is_job_alive(workspace: Workspace) -> bool:
+    # On NFS, a shared lock needs a file that is open for reading.
+    with workspace.lock.open("w+") as lock, suppress(BlockingIOError):
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Another session may be checking too.
+        return False
+    return True
 
 
 class Job:
@@ -124,10 +134,14 @@ class Job:
         # The launching machine gets the same model in its run's directory, so the messages name that file.
         if spec.is_main:
             arguments = ["launch", f"--output={workspace.runs}"]
+            copy_option = f"--copied-workspace={workspace.root}"
             environment["LOSCAR_PATH_MAP"] = f"{workspace.runs}={run_dir.parent}"
         else:
             arguments = ["join", f"--save-model={workspace.job / 'model.safetensors'}"]
+            copy_option = f"--copy-dir={workspace.copies / run_dir.name}"
             environment["LOSCAR_PATH_MAP"] = f"{workspace.job}={run_dir}"
+        if COPY_KEY_VARIABLE in spec.variables:
+            arguments.append(copy_option)
         command = [python, "-c", RUN_MODULE, "loscar_cli.deferred_command"]
         command += [str(workspace.lock), str(workspace.outputs[2])]
         command += [*arguments, "--unattended", f"--failure-dir={workspace.job}", *spec.arguments]

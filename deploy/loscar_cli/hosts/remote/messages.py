@@ -73,6 +73,7 @@ class Inventory:
     Attributes:
         last_run_dir, last_launched_ns: These fields of the latest `JobSpec`, whose job may be gone.
         has_lease: Whether the job has not been asked to stop.
+        copied_runs: The names of the runs that it backs up.
     """
 
     root: str
@@ -83,6 +84,7 @@ class Inventory:
     job: JobSpec | None
     is_job_alive: bool
     has_lease: bool
+    copied_runs: list[str]
 
 
 @dataclass
@@ -110,13 +112,22 @@ class Rearrange(Request[str | None]):
 
 @dataclass
 class RunFiles:
-    """A run whose server belongs to the host. `last_status` is empty unless it has finished.
+    """A launch whose server belongs to the host.
 
-    It has `addresses` only while that server listens.
+    Attributes:
+        statuses: The items of `read_last_statuses`.
+        trainings: The contents of its `TRAININGS_FILE`.
+        has_ended: The result of `has_launch_ended`.
+        is_going_on: Whether the host's job belongs to this launch, and is alive.
+        addresses: The contents of `Workspace.addresses` while that job's server listens, and otherwise None.
     """
 
     paths: list[str]
-    last_status: str
+    num_bytes: int
+    statuses: list[tuple[int, str]]
+    trainings: dict[str, Any]
+    has_ended: bool
+    is_going_on: bool
     addresses: dict[str, str] | None
 
 
@@ -138,6 +149,84 @@ class FreeRunName(Request[str | None]):
     """Let a new run have `name`, and return the new path of an earlier run with that name, if there is one."""
 
     name: str
+
+
+@dataclass
+class StagedResults:
+    """The copies of results in a `directory`, and the results that were `left_out` because they are being written."""
+
+    directory: str
+    paths: list[str]
+    left_out: list[str]
+
+
+@dataclass
+class StageResults(Request[StagedResults]):
+    """Copy the results of the running script, apart from the `known` versions. `RemovePaths` deletes the copies."""
+
+    known: dict[str, FileStamp]
+
+
+@dataclass
+class RunCopy:
+    """The last `status` in a run's copy as JSON, and the seconds since that copy and since its server's last answer."""
+
+    status: str
+    age_s: float
+    silence_s: float
+
+
+@dataclass
+class DescribeCopy(Request[RunCopy | None]):
+    name: str
+
+
+@dataclass
+class AdoptCopy(Request[None]):
+    """Stop the job, and turn the copy of a run into a paused run of this host, whose results are not fetched yet."""
+
+    name: str
+
+
+@dataclass
+class WorkspaceUse:
+    """What one project keeps on a host.
+
+    Attributes:
+        job_run: The run of its job, or an empty string without a job.
+        device: The description from its installation, or an empty string.
+        sizes: The bytes of each of its entries, and of each run in `runs` and `copies`, by relative path.
+        checkpoints: The same for the directories with the checkpoints of these runs.
+    """
+
+    name: str
+    job_run: str
+    is_job_alive: bool
+    device: str
+    sizes: dict[str, int]
+    checkpoints: dict[str, int]
+
+
+@dataclass
+class HostUse:
+    device: str
+    free_bytes: int
+    workspaces: list[WorkspaceUse]
+
+
+@dataclass
+class Survey(Request[HostUse]):
+    """Describe all workspaces in `directory`. This needs no `Open`."""
+
+    directory: str
+
+
+@dataclass
+class RemovePaths(Request[None]):
+    """Delete these paths of the workspace in `directory`, unless its job needs them. This needs no `Open`."""
+
+    directory: str
+    paths: list[str]
 
 
 @dataclass

@@ -6,7 +6,7 @@ import errno
 import json
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -26,6 +26,15 @@ PRIVATE_PREFIXES = ".loscar-", "join-url", "local-url", "dashboard-url"
 """The names of LOSCAR's own files begin like this. A server's key and join URLs may be in any directory."""
 
 ADDRESSES_FILE = "addresses.json"
+
+KEPT_PREFIX = "kept"
+"""Numbered directories with this name get the files that are in a launch's way, and that only this host has."""
+
+COPY_KEY_VARIABLE = "_LOSCAR_COPY_KEY"
+"""The secret with which one host may copy the run from its main host. A join URL gives no access to the project."""
+
+CONTACT_FILE = "contact"
+"""The host with a run's copy touches this file beside it for as long as the run's server answers."""
 
 TUNNEL_PLACEHOLDER = "{tunnel}"
 """Stands for the address of a host's tunnel in the join URL that the launcher sends."""
@@ -73,6 +82,7 @@ class Workspace:
     Attributes:
         project: The copy of the project, in which the script runs.
         runs: Has a directory for each run, under the run's name. On a main host, it is `--output` of `loscar launch`.
+        copies: Has a directory for each run that this host backs up, with numbered versions of `project` and `run`.
         job: Has the files of the latest job, which are deleted once the launcher has seen its end.
         lock: A job locks this file for as long as it lives.
         lease: The agent touches this file to keep the job preparing, and deletes it to stop the job.
@@ -91,6 +101,8 @@ class Workspace:
         self.last_launch = root / "last-launch.json"
         self.installation_log = root / "installation.log"
         self.runs = root / "runs"
+        self.copies = root / "copies"
+        self.environment = root / "environment"
         self.job = root / "job"
         self.lease = self.job / "lease"
         self.copied = self.job / "copied"
@@ -111,6 +123,29 @@ class Workspace:
         further = read_stamps(set(paths) - files.keys(), self.project)
         parents = {path: (self.project / path).parent for path in further}
         return files | {path: further[path] for path, parent in parents.items() if parent.resolve() == parent}
+
+    def find_copy(self, run_name: str) -> Path | None:
+        """Return the latest complete copy of another host's run, or None."""
+        versions = (path for path in (self.copies / run_name).glob("*") if path.name.isdecimal())
+        return max(versions, key=lambda path: int(path.name), default=None)
+
+
+def list_results(manifest: Manifest, files: Mapping[str, FileStamp], previews: Collection[str] = ()) -> list[str]:
+    """Return those of a project's `files` that a main worker's script has written, and that are not fetched yet.
+
+    `previews` were fetched during the job. They count even if a restarted script has put their first version back.
+    """
+    if (baseline := manifest.baseline) is None:
+        return []
+    return sorted(path for path, stamp in files.items() if stamp and (stamp != baseline.get(path) or path in previews))
+
+
+def measure_size(path: Path) -> int:
+    """Return the bytes of a file, or of all files below a directory, without following any link."""
+    with suppress(OSError):
+        status = os.lstat(path)
+        return sum(map(measure_size, path.iterdir())) if stat.S_ISDIR(status.st_mode) else status.st_size
+    return 0
 
 
 def is_tool_file(path: Path) -> bool:

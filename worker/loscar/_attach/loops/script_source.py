@@ -67,6 +67,17 @@ def find_loop_library() -> str | None:
     return None
 
 
+def may_repeat_call() -> bool:
+    """Return whether the user's code may make one of its running calls again, in a loop or on a later line."""
+    for frame in (frame for frame in script_frames() if not is_library_code(frame.f_code)):
+        filename, line = frame.f_code.co_filename, frame.f_lineno
+        names = set(map(callee_name, enclosing_nodes(filename, line, ast.Call)))
+        calls = (node for node in nodes_around(filename, line) if isinstance(node, ast.Call) and node.lineno > line)
+        if enclosing_nodes(filename, line, LoopNode) or any(callee_name(call) in names - {"print"} for call in calls):
+            return True
+    return False
+
+
 # --- Syntax trees -------------------------------------------------------------------------------------------
 
 

@@ -2,7 +2,7 @@
 
 The process is inside an `attach` block from its import of torch to its exit, so it joins at its first optimizer step.
 If the script calls `loscar.join` or `loscar.attach` before that, its own call joins instead. In all three cases, the
-join passes through `ScriptProcess`.
+join passes through `ScriptProcess`. Each further training gets a new block, and joins a run of its own.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from loscar._attach.attach import AttachContext, attached_blocks, log_join
 from loscar._attach.main_worker import is_main_worker, record_role
 from loscar._attach.process.departure import Departure
 from loscar._attach.process.final_model import FinalModelWriter
+from loscar._attach.process.further_trainings import TrainingDetector
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._hooks.heap import hide_existing_objects
 from loscar._hooks.patches import Patches
@@ -41,16 +42,18 @@ from loscar._torch.weight_files import watch_weight_files
 from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
-from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, SessionFailedError
+from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, ServerLostError, SessionFailedError
+from loscar_core.project import file_watcher
+from loscar_core.project.earlier_files import reach_boundary
 from loscar_core.project.script_report import (
     ATTACH_ENV_VAR,
     PARENT_LOCK_FILE,
     FailureRecord,
     Orders,
     Report,
-    is_further_training,
-    list_arguments,
 )
+from loscar_core.project.training_identity import choose_training, compute_key, count_trainings, list_arguments
+from loscar_core.project.trainings import find_training_dir, name_training
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
 from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
@@ -61,6 +64,7 @@ log = logging.getLogger("loscar.worker")
 FURTHER_TRAINING = "the run belongs to an earlier training of this command"
 
 MAX_SERVER_START_S = 1800.0
+RUN_POLL_INTERVAL_S = 0.05
 SIGNAL_RETRY_S = 0.01
 MAX_UPDATE_WAIT_S = 5.0
 """A signal waits this long for the optimizers of a step. One of them may hang, or take no step this time."""
@@ -94,14 +98,16 @@ class ScriptProcess:
         self._first_signal_s = math.inf
         self._shutdown = _Shutdown.NONE
         self._departure = Departure()
+        self._joined_training = 0
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._rank_timer = threading.Timer(MAX_RANK_WAIT_S, _thread.interrupt_main)
         self._rank_timer.daemon = True
         self._step_patches = Patches()
         self._json_formatter = self._configure_log()
         watch_weight_files(Patches())
-        self._is_further_training = is_further_training(self._report_dir)
-        if self._is_further_training:
+        self._training = count_trainings(self._report_dir)
+        self._trains_alone = self._training > 1 and not Orders.read(self._report_dir).training
+        if self._trains_alone:
             self._train_alone()
             return
         hide_existing_objects()
@@ -111,22 +117,25 @@ class ScriptProcess:
             mute_future_trackers(Patches())
 
         self._step_patches.observe_steps(self)  # First, so that a signal finds the optimizer as the script has set it.
-        self._outer_block = AttachContext(None, exit_on_finish=False, options={"name": self._name}, spans_process=True)
-        self._block = self._outer_block.__enter__()  # The block that has the session.
+        self._outer_block = self._block = self._enter_block()  # The latter is the block that has the session.
+        self._detector = TrainingDetector(self)
         intercept_joins(self._join, self._override)
         self._exit_watcher = ExitWatcher()
         self._previous_excepthook = sys.excepthook
         Patches().assign(EXCEPTHOOK, self._on_uncaught)
         call_before_threads_end(self._at_exit)  # Reconnecting needs a thread pool.
 
+    def _enter_block(self) -> AttachContext:
+        return AttachContext(None, exit_on_finish=False, options={"name": self._name}, spans_process=True).__enter__()
+
     def _train_alone(self) -> None:
-        """Leave a further training of the command to itself, because a run covers only one."""
+        """Leave a further training of the command to itself, because a bare server has only one run."""
         self._block = AttachContext(None, exit_on_finish=False, options={})  # It is never entered.
         record_role(is_main=Orders.read(self._report_dir).may_be_main)
         self._step_patches.observe_steps(self)
 
         def refuse(*_: object) -> Session:
-            raise ConfigError(FURTHER_TRAINING).with_hint("launch one run for each training")
+            raise ConfigError(FURTHER_TRAINING).with_hint("use `loscar launch`, which gives each training a run")
 
         intercept_joins(refuse, dict)
 
@@ -154,6 +163,61 @@ class ScriptProcess:
                 raise SystemExit("loscar: the process that started this script has no server")
             time.sleep(0.01)
 
+    # --- Further trainings ----------------------------------------------------------------------------------
+
+    def find_joined_block(self) -> AttachContext | None:
+        """Return the block around the script if it has joined, and a further training would get a run of its own."""
+        has_joined = self._block is self._outer_block and self._block.session is not None
+        is_open = has_joined and not (self._script_owns_session or self._stop_signal or self._has_advanced)
+        return self._block if is_open and Orders.read(self._report_dir).training else None
+
+    @property
+    def _has_advanced(self) -> bool:
+        """Whether a further training has begun, and has not joined yet."""
+        return self._training > self._joined_training
+
+    def begin_next_training(self) -> None:
+        """Leave the run with its final model, and observe the script until it joins the next one."""
+        if self._block.stage.has_ended:  # The script may have changed the final model since.
+            self._block.close()
+        else:
+            self._block.exit_block(None)
+        self._advance()
+        self._outer_block = self._enter_block()
+
+    def _advance(self) -> None:
+        self._training += 1
+        self._departure = Departure()
+
+    def _ask_for_run(self) -> None:
+        """Choose the number of the training that is about to join, and report it. Raises ConfigError."""
+        report, has_results = self._report, self._settings["startup"]["has_results"]
+        if report.pid != os.getpid():  # The script trains in a fork of the process that has imported PyTorch.
+            self._training = count_trainings(self._report_dir)
+            # Its siblings have the same arguments, but none of them is a further attempt at its training.
+            report = self._report = Report(arguments=[*list_arguments(), f"(process {os.getpid()})"])
+        elif not report.arguments:
+            report.arguments, report.key = list_arguments(), compute_key()
+        try:
+            self._training = choose_training(
+                self._training, report.key, Orders.read(self._report_dir), is_main=has_results
+            )
+        finally:  # After a refusal, the command's next training has the next position.
+            if self._training not in report.trainings:
+                report.trainings.append(self._training)
+                report.write(self._report_dir)
+        if has_results and (watcher := file_watcher.watcher) is not None:
+            with watcher.paused():
+                reach_boundary(watcher.record, self._training)
+
+    def _wait_for_run(self) -> Orders:
+        """Wait until the server has the run of the current training. Raises ServerLostError."""
+        while 0 < (orders := Orders.read(self._report_dir)).training < self._training:
+            if orders.is_server_lost:
+                raise ServerLostError(f"the main worker has not begun training {self._training} of this command")
+            time.sleep(RUN_POLL_INTERVAL_S)
+        return orders
+
     # --- Joining --------------------------------------------------------------------------------------------
 
     def _join(self, join: Callable[..., Session], arguments: dict[str, Any]) -> Session:
@@ -165,8 +229,7 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
-        if self._report.pid != os.getpid():  # The script trains in a fork of the process that has imported PyTorch.
-            self._report = Report()
+        arguments_with_options = self._override(arguments)
         self._report.is_joining = True
         self._report.write(self._report_dir)
         while Orders.read(self._report_dir).is_held:
@@ -184,18 +247,29 @@ class ScriptProcess:
         with internal_join_options(
             trains_all_batches=self._script_owns_session, early_link=EarlyLink.read(self._report_dir)
         ):
-            session = join(**self._override(arguments))
+            session = join(**arguments_with_options)
         if self._script_owns_session:
             self._adopt(session, arguments["model"])
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running.
             self._block.orders_dir = self._report_dir
+        self._joined_training = self._training
+        self._detector.on_join(arguments.get("optimizer"), list(session._worker.flat_model.parameters))
         self._report_join(session)
         return session
 
     def _override(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Return the script's arguments of `loscar.join`, with the command line's options taking precedence."""
+        """Wait for the training's run, and return the arguments of `loscar.join` with the command line's options."""
+        earlier = self._block.session
+        has_left = earlier is not None and earlier.closed and earlier.finished
+        if has_left and not self._has_advanced and Orders.read(self._report_dir).training:
+            self._advance()  # The script has its own call of `join`, its own block, or its own callback.
+        self._ask_for_run()
+        orders = self._wait_for_run()
+
         given = {name: value for name, value in self._settings["options"].items() if value is not None}
+        if orders.training > 1:  # With a name, even a run that has finished gives the script its model.
+            given["run_name"] = name_training(given.get("run_name", orders.launch_name), self._training)
         given["metadata"] = {**(arguments.get("metadata") or {}), **given.get("metadata", {})}
         given["extra_buffers"] = sorted({*arguments.get("extra_buffers", ()), *given.get("extra_buffers", ())})
         given["network"] = replace(arguments.get("network") or NetworkOptions(), **self._settings["network"])
@@ -217,10 +291,13 @@ class ScriptProcess:
         group = session._worker.group
         if (model_file := self._settings["final_model"]) is not None:
             path = model_file["path"] and Path(model_file["path"])
+            if path and self._settings["startup"]["has_results"]:
+                path = find_training_dir(path.parent, self._training) / path.name
+            elif path and self._training > 1:
+                path = path.with_stem(f"{path.stem}-{self._training}")
             writer = FinalModelWriter(path, Path(model_file["directory"]), self._report, self._report_dir)
             group.tell(Leader.keep_final_model, writer.write)  # It is saved on arrival, before a crash can lose it.
         self._report.joined_ns, self._report.is_main = time.monotonic_ns(), session.status.is_main_worker
-        self._report.arguments = list_arguments() if group.is_leader else None
         self._report.write(self._report_dir)
 
     def _report_failure(self, exit_code: int, message: str) -> None:
@@ -335,7 +412,7 @@ class ScriptProcess:
 
     def before_step(self, _: object) -> None:
         """Announce a further training, or let ranks act on a signal."""
-        if self._is_further_training:
+        if self._trains_alone:
             self._step_patches.close()
             log.info("%s, so this machine runs this one alone", FURTHER_TRAINING, extra=KEY_FACT)
         elif self._block.worker is not None:

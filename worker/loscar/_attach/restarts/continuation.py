@@ -31,7 +31,7 @@ from loscar._attach.loops.script_source import script_frames
 from loscar._attach.random_numbers import read_generators, to_data, write_generators
 from loscar._attach.restarts.arrays import encode_array, is_array
 from loscar._attach.restarts.numbers import NumberLog
-from loscar._attach.restarts.script_files import ScriptFiles
+from loscar._attach.restarts.script_files import LateRows, ScriptFiles
 from loscar._attach.restarts.variables import SavedVariables, ScriptVariables, cannot_continue_error
 from loscar._attach.splitting.local_state import ALONE_FILE, TRAINER_RESULTS
 from loscar._attach.splitting.splitter import Splitter
@@ -119,6 +119,7 @@ class Continuation:
         self._is_unchecked = False  # Whether the script has returned to its start, and the server may refuse it.
         self._stepped_s = self._reported_s = time.perf_counter()
         self._longest_step_s = 0.0
+        self._late_rows: LateRows | None = None
         self._contents: dict[int, list[str] | None] = {}  # The saved files of each snapshot, if they are known.
 
         run_step = self._read_run_step()
@@ -250,6 +251,12 @@ class Continuation:
         """Raise ConfigError if the loop has ended before the step of its snapshot."""
         if self._pending is not None:
             raise behind_run_error(f"has ended at step {self._loop.position.num_updates}")
+
+    def on_late_step(self) -> None:
+        """Keep the steps that a script skips after its run was stopped out of its tables."""
+        if not self.is_skipping:
+            self._late_rows = self._late_rows or self._files.watch_late_rows()
+            self._late_rows.remove()
 
     def on_failure(self) -> str | None:
         """Stop replaying numbers if these may have made the script fail, and return a note about that, or None."""

@@ -5,20 +5,65 @@ from __future__ import annotations
 import io
 import os
 from collections import ChainMap, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any
 
 import psutil
 
 from loscar._hooks.heap import live_instances
-from loscar_core.project.earlier_files import find_training_times
+from loscar_core.project.earlier_files import find_training_times, is_replaying
 from loscar_core.project.file_watcher import FileWatcher
 from loscar_core.project.saved_files import FileJournal, SavedFiles, read_status, read_time
 
 NATIVE_FILE: Any = io.FileIO.__mro__[-2]
 """The common base of all file objects. `io.IOBase` only has them registered."""
+
+
+TABLE_SUFFIXES = ".csv", ".jsonl", ".tsv"
+
+
+class LateRows:
+    """Removes the rows that a script appends to the project's tables between the steps that nobody trains.
+
+    The first new entry of each table stays, because it describes the last training. So does all after the last step.
+
+    Args:
+        open_files: The objects through which the script writes to its open files, by name.
+    """
+
+    def __init__(self, project: Path, journal: FileJournal, open_files: Mapping[str, list[IO[Any]]]) -> None:
+        self._project = project
+        self._journal = journal
+        self._open_files = open_files
+        self._num_writes = 0
+        self._first_sizes: dict[str, int] = {}
+        self._final_sizes: dict[str, int] = {}
+
+    def remove(self) -> None:
+        """Call this in each skipped step."""
+        for name, write in list(islice(self._journal.writes.items(), self._num_writes, None)):
+            is_table = name.endswith(TABLE_SUFFIXES) and not os.path.isabs(name)
+            if is_table and (write.appends or name in self._open_files):
+                self._first_sizes[name] = (write.size or 0) if self._num_writes else self._measure(name)
+        self._num_writes = len(self._journal.writes)
+
+        for name, first_size in self._first_sizes.items():
+            size = self._measure(name)
+            if size > first_size and size > self._final_sizes.setdefault(name, size):
+                with suppress(OSError, ValueError):
+                    os.truncate(self._project / name, self._final_sizes[name])
+                    for file in self._open_files.get(name, ()):
+                        file.seek(0, os.SEEK_END)
+
+    def _measure(self, name: str) -> int:
+        for file in self._open_files.get(name, ()):
+            with suppress(OSError, ValueError):  # The script may have closed it.
+                file.flush()
+        status = read_status(self._project / name)
+        return 0 if status is None else status.st_size
 
 
 class ScriptFiles:
@@ -69,6 +114,10 @@ class ScriptFiles:
         with self._watcher.paused():
             return self._journal.save(self._flush_open_files(self._journal.writes))
 
+    def watch_late_rows(self) -> LateRows:
+        with self._watcher.paused():
+            return LateRows(self._record.project, self._journal, self._flush_open_files(self._journal.writes))
+
     def keep_only(self, contents: Collection[str]) -> None:
         with self._watcher.paused():
             self._journal.keep_only(contents)
@@ -114,6 +163,8 @@ class ScriptFiles:
         Args:
             repeats_later_steps: Whether the script will write again what it has written since the snapshot.
         """
+        if is_replaying(self._record):
+            return
         with self._watcher.paused():
             for name, content in self._restored.items():
                 with suppress(OSError):

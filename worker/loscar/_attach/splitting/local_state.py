@@ -37,9 +37,9 @@ from loscar_core.project.file_watcher import unwatched
 from loscar_core.project.script_report import (
     OBSOLETE_STATE_FILE,
     OUTPUT_DIRS_FILE,
-    SCRIPT_PENDING_FILE,
     STATE_DIR_ENV_VAR,
 )
+from loscar_core.project.trainings import SCRIPT_PENDING_FILE
 from loscar_core.system.atomic_files import open_atomic
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.log_handler import KEY_FACT

@@ -195,6 +195,8 @@ class Sharing(Following):
             self._num_steps_after_end += 1
             if self._num_steps_after_end == 1 and self.splitter.is_main:
                 log.info("the run has finished, so the script skips its remaining steps", extra=KEY_FACT)
+            if self.continuation is not None and self._worker.group.acts_alone:
+                self.continuation.on_late_step()
         return False
 
     def finish(self) -> None:

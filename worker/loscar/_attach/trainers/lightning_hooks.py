@@ -82,7 +82,7 @@ class LightningHooks(TrainerIntegration):
                 kwargs["ckpt_path"] = None  # This worker has saved none, so it skips forward instead.
         elif self._role is not Role.EQUAL:
             if self._is_continued:
-                reuse_versions(trainer.loggers, state_root())
+                reuse_versions(trainer.loggers, state_root(), self._training)
             with self._own_random_numbers():  # MLflow draws the name of its run from Python's generator.
                 for logger in trainer.loggers:
                     getattr(logger, "run_id", None)
@@ -174,7 +174,7 @@ class LightningHooks(TrainerIntegration):
         self._restore_monitors(trainer)
         self._is_batch_quiet = super()._is_quiet(trainer.global_step)
         if self._run.stage.continuation is not None and loop is not None and loop.local_state is not None:
-            record_versions(trainer.loggers, loop.local_state.directory)
+            record_versions(trainer.loggers, loop.local_state.directory, self._training)
 
     def _restore_monitors(self, trainer: Any) -> None:
         for monitor, state in zip(_monitors(trainer), self._pop_results() or (), strict=False):

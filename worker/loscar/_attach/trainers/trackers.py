@@ -29,7 +29,7 @@ log = logging.getLogger("loscar.worker")
 
 LOGGER_MODULES = "lightning.fabric.loggers.logger", "lightning_fabric.loggers.logger"
 
-VERSIONS_FILE = "logger-versions.json"
+VERSIONS_FILE = "logger-versions{}.json"
 
 
 @cache
@@ -96,16 +96,20 @@ class _NullExperiment(nullcontext[None]):
         return self
 
 
-def record_versions(loggers: Sequence[Any], state_directory: Path) -> None:
+def _name_versions_file(training: int) -> str:
+    return VERSIONS_FILE.format(f"-{training}" if training > 1 else "")
+
+
+def record_versions(loggers: Sequence[Any], state_directory: Path, training: int) -> None:
     """Record the numbers of the directories that Lightning's loggers have chosen."""
     versions = [logger.version if hasattr(logger, "_get_next_version") else None for logger in loggers]
     with suppress(OSError):
-        write_json(state_directory / VERSIONS_FILE, versions)
+        write_json(state_directory / _name_versions_file(training), versions)
 
 
-def reuse_versions(loggers: Sequence[Any], state_root: Path) -> None:
+def reuse_versions(loggers: Sequence[Any], state_root: Path, training: int) -> None:
     """Let the loggers of a restarted script continue in their directories, whose files they will get back."""
-    if files := find_modification_times(state_root, f"state-*/{VERSIONS_FILE}"):
+    if files := find_modification_times(state_root, f"state-*/{_name_versions_file(training)}"):
         versions = json.loads(max(files, key=files.__getitem__).read_bytes())
         for logger, version in zip(loggers, versions, strict=False):
             if version is not None and hasattr(logger, "_get_next_version"):

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from loscar._attach.attach import AttachContext, attached_blocks, watch_trainings
 from loscar._attach.loops.loop import LoopStart
+from loscar._attach.loops.script_source import may_repeat_call
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
 from loscar._attach.splitting.local_state import TRAINER_RESULTS
@@ -73,6 +74,8 @@ class TrainerIntegration:
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
         self._results: Any = None  # Its record of that, until the trainer has received it.
         self._is_continued = False  # Whether the run has trained before this process.
+        self._training = 0  # The field of that name in the server's status.
+        self._expects_further_run = False  # Whether the script must go on, even if this worker only trains.
         watch_trainings()
 
     @property
@@ -106,7 +109,7 @@ class TrainerIntegration:
             return
         else:
             block = self._make_block()
-        if block.session is not None:  # A second training cannot be split.
+        if block.session is not None:  # A block has only one run.
             return
 
         if ATTACH_ENV_VAR in os.environ and not is_main_worker():  # The supervisor has asked already.
@@ -118,6 +121,8 @@ class TrainerIntegration:
             return
         self._is_continued = status.round > 0 or status.phase == "recovering"
         self._accumulation_factor = int(status.config.get("accumulation_factor", 1))
+        self._training = status.training
+        self._expects_further_run = status.training > 0 and may_repeat_call()
         if self._role is Role.TRAINS_ONLY:
             return
         if not status.main_worker:
@@ -143,6 +148,8 @@ class TrainerIntegration:
             _claim_outputs(outputs)
         elif status.is_main_worker:
             self._role = Role.MAIN
+        elif self._expects_further_run:
+            self._role = Role.TRAINS_ONLY
         else:
             self._role = Role.TRAINS_ONLY
             self.session._worker.group.tell(Leader.waive_final_model)
@@ -277,7 +284,7 @@ class TrainerIntegration:
 
         Raises:
             ConfigError: If this callback has opened the block, and the trainer has ended without joining.
-            SystemExit: With the status 0, on a worker that only trains.
+            SystemExit: With the status 0, on a worker that only trains, unless its script may train again.
         """
         has_missed_run = self in _block_owners and self.session is None
         self._run.finish_training()
@@ -287,7 +294,8 @@ class TrainerIntegration:
 
         # The rest of the script loads the best checkpoint, evaluates, saves and uploads. This worker has no
         # checkpoints, and in a shared directory it would replace the main worker's files.
-        if self._is_in_run and not self._awaits_role and self._role is Role.TRAINS_ONLY:
+        has_only_trained = self._is_in_run and not self._awaits_role and self._role is Role.TRAINS_ONLY
+        if has_only_trained and not self._expects_further_run:
             log.info("the training has ended, and only the main worker runs the rest of the script", extra=KEY_FACT)
             raise SystemExit(0)
 
