@@ -130,13 +130,14 @@ def test_machines_share_a_training_with_a_periodic_probe(
     torch.testing.assert_close(*(torch.load(tmp_path / name / "model.pt") for name in "ab"), rtol=0, atol=0)
 
 
-def test_second_training_with_unfrozen_layers_is_refused(processes: Processes, tmp_path: Path) -> None:
+def test_second_trainer_with_unfrozen_layers_has_its_own_run(processes: Processes, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     script = command("trainer", trains_twice=True)
-    main, _ = train_on_two_machines(processes, tmp_path, script, ModelChangedError.exit_code)
-    assert main.err.count("loscar: the script now trains parameters") == 1  # The summary repeats the cause.
+    train_on_two_machines(processes, tmp_path, script)
     assert "head.weight" in load_file(tmp_path / RUN_MODEL)
-    assert not list(tmp_path.glob("*/model.pt"))
+    saved, final = torch.load(tmp_path / "a/model.pt"), load_file(tmp_path / "a/.loscar/run-1/2/model.safetensors")
+    assert "backbone.weight" in final
+    torch.testing.assert_close({name: saved[name] for name in final}, final, rtol=0, atol=0)
 
 
 @pytest.mark.long

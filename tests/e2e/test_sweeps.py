@@ -240,6 +240,23 @@ def test_all_machines_share_each_trainer_of_a_loop(library: str, sweep: Sweep) -
         assert all(torch.equal(saved[name.removeprefix("model.")], tensor) for name, tensor in final.items())
 
 
+@pytest.mark.slow
+def test_worker_that_lacks_the_best_checkpoint_leaves_without_failing_the_run(sweep: Sweep) -> None:
+    pytest.importorskip("lightning")
+    trainer = (
+        TRAINERS["lightning"] + "    torch.load(trainer.checkpoint_callback.best_model_path, weights_only=False)\n"
+    )
+    for project in (sweep.main, sweep.other):
+        (project / "folds.py").write_text(f"from common import *\n{trainer}{TRAINER_FOLDS}")
+    launch = sweep.launch(COMMANDS["python"], "--min-workers", "2")
+    join = sweep.join(launch, COMMANDS["python"])
+    succeed(join)
+    assert "only the main worker runs the rest of the script" in join.err
+    launch.wait_for_output("next training is the run run-1/2", WAIT_S)
+    first = sweep.list_runs()["run-1/1"]
+    assert (first["state"], sorted(first["machines"])) == ("finished", ["main", "other"])
+
+
 SHELLS = {
     "left out": "[ -f out/$rate.pt ] || python train.py --lr $rate",
     "evaluated": "python train.py --lr $rate; python -c \"print('$rate')\" >> table.txt",

@@ -77,6 +77,7 @@ class AttachContext:
         orders_dir: The directory whose `Orders.has_first_succeeded` acts like `exit_on_finish`, or None.
         is_joining: Whether the block is within its call of `loscar.join`.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
+        lacks_trainer_results: Whether the script goes on after a trainer that has not evaluated or saved here.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
     """
 
@@ -99,6 +100,7 @@ class AttachContext:
         self.orders_dir: Path | None = None
         self.is_joining = False
         self.is_interrupted = False
+        self.lacks_trainer_results = False
         self.asks_if_catching_up = False
         self._spans_process = spans_process
 

@@ -75,6 +75,8 @@ def may_repeat_call() -> bool:
         calls = (node for node in nodes_around(filename, line) if isinstance(node, ast.Call) and node.lineno > line)
         if enclosing_nodes(filename, line, LoopNode) or any(callee_name(call) in names - {"print"} for call in calls):
             return True
+        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+            break  # The outer frames belong to a runner, such as a debugger.
     return False
 
 

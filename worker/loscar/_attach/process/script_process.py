@@ -308,6 +308,11 @@ class ScriptProcess:
 
     def _on_uncaught(self, cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if not isinstance(error, LoscarError):
+            if isinstance(error, Exception) and self._block.lacks_trainer_results and not self._has_advanced:
+                # The script went on only to reach its next training, and may have asked for the best checkpoint.
+                log.warning("only the main worker runs the rest of the script, which has failed here with %r", error)
+                sys.last_value = None
+                raise SystemExit(0)
             self._block.stage.explain(error)
             self._previous_excepthook(cls, error, traceback)
             return

@@ -298,6 +298,7 @@ class TrainerIntegration:
         if has_only_trained and not self._expects_further_run:
             log.info("the training has ended, and only the main worker runs the rest of the script", extra=KEY_FACT)
             raise SystemExit(0)
+        self._run.lacks_trainer_results = has_only_trained
 
     def _close_own_block(self) -> None:
         if self in _block_owners:
