@@ -49,6 +49,10 @@ def find_training_dir(launch_dir: Path, number: int) -> Path:
     return launch_dir if number <= 1 else launch_dir / str(number)
 
 
+def find_launch_dir(training_dir: Path, number: int) -> Path:
+    return training_dir if number <= 1 else training_dir.parent
+
+
 def list_trainings(launch_dir: Path) -> list[int]:
     """Return the ascending numbers of the trainings that have had a server, or only 1 if none has."""
     numbers = []

@@ -21,6 +21,7 @@ from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
 from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_core.errors import ConfigError
+from loscar_core.project.trainings import find_launch_dir, split_training
 from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.server.config import ServerLimits
 from loscar_core.system.private_files import find_writable_account_dir, remove_others_permissions
@@ -136,7 +137,7 @@ def run(args: Namespace) -> int:
             tasks.append(asyncio.create_task(log_progress(process.service.current_status), name="progress log"))
             # The only training of a command continues with any arguments, unless it has finished.
             if server.training > 1 or (server.training and run_writer is None):
-                launch_dir = args.output.parent if server.training > 1 else args.output
+                launch_dir = find_launch_dir(args.output, server.training)
                 process.service.training_keys = list_training_keys(launch_dir, server.training)
             if run_writer is not None:
                 run_writer.start(process.service)
@@ -187,7 +188,6 @@ def _make_copy_handlers(args: Namespace, service: ParameterService) -> list[grpc
         return []
     from loscar_cli.hosts.remote.workspace import COPY_KEY_VARIABLE, Workspace
     from loscar_cli.hosts.run_copy import CopySource
-    from loscar_core.project.trainings import split_training
 
     name, key = split_training(args.run_name)[0], os.environ[COPY_KEY_VARIABLE]
     return [CopySource(Workspace(args.copied_workspace), name, key, service.admission).make_rpc_handler()]

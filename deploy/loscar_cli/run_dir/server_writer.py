@@ -17,6 +17,7 @@ from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.project.trainings import find_launch_dir
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import MemberStatus, RunStatus
@@ -51,7 +52,7 @@ class ServerRunWriter:
             check_absent(args.output, RESULT_FILES)
         self._run_dir = RunDirectory(args.output, resume=True)
         self._args = args
-        self._launch_dir = args.output.parent if int(args.training) > 1 else args.output
+        self._launch_dir = find_launch_dir(args.output, int(args.training))
         self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
         self._last_status = RunStatus()
 

@@ -31,7 +31,7 @@ class TrainingRecord(msgspec.Struct):
 
 
 def read_trainings(launch_dir: Path) -> dict[int, TrainingRecord]:
-    """Return the records by number. They only serve to describe the runs, so a damaged file counts as empty."""
+    """Return the records by number. A damaged file counts as empty, so trainings are then matched by position."""
     with suppress(LoscarError):
         return read_stored_json(launch_dir / TRAININGS_FILE, dict[int, TrainingRecord]) or {}
     return {}

@@ -1,4 +1,4 @@
-"""Describes each training of a directory's runs, for `loscar runs` and for comparisons."""
+"""Describes each training of a directory's runs, for `loscar runs` and `loscar fetch --json`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOST_TIMEOUT_S = 10.0
 
 
 class RunEntry(msgspec.Struct, kw_only=True):
-    """One object of `loscar runs --json`. docs/runs.md describes the fields."""
+    """One object of `loscar runs --json`. docs/many-runs.md describes the fields."""
 
     name: str
     state: str

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 from argparse import ArgumentParser
 from collections import defaultdict
@@ -18,8 +17,6 @@ from loscar_cli.stdio import confirm
 from loscar_core.errors import ConfigError, ConnectError
 from loscar_core.system.spare_directory import SpareDirectory
 from loscar_core.units import format_bytes
-
-log = logging.getLogger("loscar")
 
 
 class Removal(NamedTuple):

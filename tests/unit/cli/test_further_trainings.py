@@ -1,4 +1,4 @@
-"""Tests how a command's further trainings are told apart, and when their servers begin."""
+"""Tests how a command's further trainings are distinguished, and when their servers begin."""
 
 from __future__ import annotations
 

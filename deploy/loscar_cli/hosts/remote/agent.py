@@ -116,12 +116,9 @@ class Agent:
             copied_runs=[path.name for path in workspace.copies.glob("*")],
         )
 
-    def _read_last_run(self) -> str:
-        return Path(read_json(self._workspace.last_launch, {}).get("run_dir", "")).name
-
     def _describe_run(self, run_dir: Path) -> messages.RunFiles:
         workspace = self._workspace
-        is_going_on = self._read_last_run() == run_dir.name and is_job_alive(workspace)
+        is_going_on = workspace.read_last_run() == run_dir.name and is_job_alive(workspace)
         addresses = read_json(workspace.addresses) if is_going_on else None
         files = list_files(run_dir) if run_dir.exists() else {}
         return messages.RunFiles(
@@ -138,7 +135,7 @@ class Agent:
         workspace, manifest = self._workspace, self._workspace.read_manifest()
         files = workspace.list_project(manifest.originals)
         changed = [path for path in list_results(manifest, files, known) if files[path] != known.get(path)]
-        if (workspace.runs / self._read_last_run() / BACKUP_DIR / REPLAY_MARKER).exists():
+        if (workspace.runs / workspace.read_last_run() / BACKUP_DIR / REPLAY_MARKER).exists():
             raise HostError("its restarted command is skipping through the finished trainings", "try again later")
         directory = Path(tempfile.mkdtemp(prefix="staged-", dir=workspace.job))
         try:
@@ -165,7 +162,7 @@ class Agent:
     def _adopt_copy(self, name: str) -> None:
         """The copy stays until the run has ended, so that an interrupted request can be repeated."""
         workspace, manifest = self._workspace, self._workspace.read_manifest()
-        last_run = self._read_last_run()
+        last_run = workspace.read_last_run()
         if last_run != name and (is_job_alive(workspace) or manifest.baseline is not None):
             raise HostError(f"it is busy with run {last_run}", f"first use `loscar pause {last_run}`")
         self._remove_job(keeps_files=False)

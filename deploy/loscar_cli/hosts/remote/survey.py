@@ -41,7 +41,7 @@ def _describe(workspace: Workspace) -> WorkspaceUse:
 
 def _read_job_run(workspace: Workspace) -> str:
     with suppress(HostError):
-        return Path(read_json(workspace.last_launch, {}).get("run_dir", "")).name if workspace.job.exists() else ""
+        return workspace.read_last_run() if workspace.job.exists() else ""
     return ""
 
 

@@ -124,6 +124,10 @@ class Workspace:
         parents = {path: (self.project / path).parent for path in further}
         return files | {path: further[path] for path, parent in parents.items() if parent.resolve() == parent}
 
+    def read_last_run(self) -> str:
+        """Return the name of the run that was launched here last, or an empty string. Raises HostError."""
+        return Path(read_json(self.last_launch, {}).get("run_dir", "")).name
+
     def find_copy(self, run_name: str) -> Path | None:
         """Return the latest complete copy of another host's run, or None."""
         versions = (path for path in (self.copies / run_name).glob("*") if path.name.isdecimal())

@@ -148,7 +148,7 @@ class TrainerIntegration:
             _claim_outputs(outputs)
         elif status.is_main_worker:
             self._role = Role.MAIN
-        elif self._expects_further_run:
+        elif self._expects_further_run:  # The rest of the script runs here, and so needs the final model.
             self._role = Role.TRAINS_ONLY
         else:
             self._role = Role.TRAINS_ONLY
