@@ -180,12 +180,17 @@ def test_joiner_validates_after_all_if_its_hook_fails_without_that(processes: Pr
 
 def test_joiner_whose_loop_ends_first_waits_for_the_final_model(processes: Processes, tmp_path: Path) -> None:
     first, second = Machine(processes, tmp_path / "a"), Machine(processes, tmp_path / "b", "plain", "1")
-    first.allow(STEPS - 1)
+    own_steps = (1 + PATIENCE) * EPOCH_STEPS
+    first.allow(own_steps + 2)
+    second.allow(own_steps - 1)
     second.start("join", first.launch("--min-workers", "2"))
-    first.wait_at(STEPS - 1)
+    second.wait_at(own_steps - 1)
+    first.wait_at(own_steps + 2)  # The joiner lags behind the run when its loop ends.
+    second.allow()
+    second.process.wait_for_output("micro-batches after joining", WAIT_S)
     first.allow()
     main, other = first.result(IncompleteRunError.exit_code), second.result(IncompleteRunError.exit_code)
-    assert (main["steps"], other["steps"]) == (STEPS, (1 + PATIENCE) * EPOCH_STEPS)
+    assert (main["steps"], other["steps"]) == (STEPS, own_steps)
     torch.testing.assert_close(other["model"], main["model"], rtol=0, atol=0)
 
 
@@ -200,6 +205,7 @@ def test_joiner_whose_loop_ends_early_without_the_main_worker_fails(processes: P
     second.allow()
     assert second.process.wait(WAIT_S) == IncompleteRunError.exit_code, second.process.err
     assert "ended without the run's final model" in second.process.err
+    assert "now has the final model" not in second.process.err
 
 
 def test_diverged_run_offers_no_final_model(processes: Processes, tmp_path: Path) -> None:

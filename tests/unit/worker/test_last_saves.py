@@ -16,7 +16,7 @@ from loscar._torch.last_saves import LastSaves
 def end_run(model: nn.Linear, path: Path) -> None:
     saves = LastSaves()
     saves.record(path, is_pickle=True)
-    with saves.updating(model):
+    with saves.updating(model, lambda: True):
         nn.init.constant_(model.weight, 7)
 
 

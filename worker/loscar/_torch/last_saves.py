@@ -69,7 +69,7 @@ class LastSaves:
         return result
 
     @contextmanager
-    def updating(self, model: nn.Module, is_final: Callable[[], bool] = lambda: True) -> Iterator[None]:
+    def updating(self, model: nn.Module, is_final: Callable[[], bool]) -> Iterator[None]:
         """Find the model's current tensors in the files, and give them their values after the block if `is_final`."""
         files, self.files = self.files, set()
         live_tensors = defaultdict(list)

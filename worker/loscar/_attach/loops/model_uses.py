@@ -122,7 +122,7 @@ class ModelUseWatcher(ABC):
         self.is_between_passes = False
         model = self._worker.flat_model
         if not (model.is_sharded and self.last_saves.files):
-            with self.last_saves.updating(model.module):
+            with self.last_saves.updating(model.module, lambda: self._worker.finished):
                 yield
             return
         yield

@@ -146,6 +146,7 @@ class WorkSplitter:
         self._waiter = AssignmentWaiter(servers)
         self._num_prefetched = 0
         self._is_interrupted = False  # Whether an error or a signal has ended the loop.
+        self._ended_ns = 0  # A `time.perf_counter_ns()` from which all reports say that the loop has ended, or 0.
         self._pauses = PauseForecast()
         self._pauses.start_at(self._cursor.position)
         self._next_pause = 0  # As last reported.
@@ -215,10 +216,16 @@ class WorkSplitter:
         return *ranges, (horizon, MAX_TICK)
 
     def has_run_passed(self) -> bool:
-        """Return whether the main worker goes on beyond this loop's position."""
+        """Return whether the run goes on beyond this ended loop, and has no main worker for which it could wait."""
+        if not self._sync.stats.draining:
+            return False
+        # Any lagging loop is behind `run_position`, until the server has learned that it has ended.
+        self._ended_ns = self._ended_ns or time.perf_counter_ns()
+        is_answered = self._mailbox.answered_ns >= self._ended_ns
         assignment = self._cursor.assignment
         return (
-            not (self._is_main or assignment.loop_end)
+            is_answered
+            and not (self._is_main or assignment.loop_end)
             and assignment.run_position > self.num_begun_steps * TICKS_PER_STEP
         )
 
