@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Process, Processes, wait_until
 from tests.harness.scripts.sweep_project import COMMANDS, RATES, count_passes, write_project
 
@@ -187,7 +188,8 @@ class Trainer(transformers.Trainer):
 def fit(model, rate):
     options = dict(save_strategy="no", use_cpu=True, remove_unused_columns=False, per_device_train_batch_size=32)
     arguments = transformers.TrainingArguments("trainer", learning_rate=rate, **options)
-    Trainer(model, arguments, train_dataset=[{"x": row, "labels": label} for row, label in zip(x, y)]).train()
+    samples = [{"x": row, "labels": label} for row, label in zip(x, y)]
+    Trainer(model, arguments, train_dataset=samples).train()
 """,
     "lightning": """
 import lightning
@@ -257,6 +259,25 @@ def test_worker_that_lacks_the_best_checkpoint_leaves_without_failing_the_run(sw
     assert (first["state"], sorted(first["machines"])) == ("finished", ["main", "other"])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["shared directory", "mode switch"])
+def test_worker_exits_after_its_trainer_unless_it_can_train_again(cause: str, sweep: Sweep) -> None:
+    pytest.importorskip("transformers")
+    script = f"from common import *\n{TRAINERS['transformers']}{TRAINER_FOLDS}".replace("(0.001, 0.01)", "[0.01]")
+    if cause == "shared directory":  # With another command, the worker gets no private copy.
+        sweep.other, command = sweep.main, ("python", "-u", "folds.py")
+    else:
+        script = script.replace("for rate in [0.01]:", "if rate := 0.01:").replace(
+            ".train()", ".train()\n    model.train()"
+        )
+        command = COMMANDS["python"]
+    for project in (sweep.main, sweep.other):
+        (project / "folds.py").write_text(f"{script}print('the rest has run')")
+    launch = sweep.launch(COMMANDS["python"], "--min-workers", "2")
+    join = sweep.join(launch, command)
+    assert ["the rest has run" in succeed(process).out for process in (launch, join)] == [True, False]
+
+
 SHELLS = {
     "left out": "[ -f out/$rate.pt ] || python train.py --lr $rate",
     "evaluated": "python train.py --lr $rate; python -c \"print('$rate')\" >> table.txt",
@@ -273,6 +294,16 @@ def test_restarted_shell_gives_each_setting_its_own_run_and_row(name: str, sweep
     succeed(sweep.loscar("pause"))
     launch.wait(WAIT_S)
     slow.unlink()
+
+    # Without the records, a setting could get the model of one that the command leaves out.
+    records = sweep.main / ".loscar/run-1/trainings.json"
+    intact = records.read_bytes()
+    records.write_bytes(intact[:-9])
+    refused = sweep.loscar("resume")
+    assert refused.wait(WAIT_S) == ConfigError.exit_code
+    assert "trainings.json is damaged" in refused.err
+    records.write_bytes(intact)
+
     succeed(sweep.loscar("resume"))
     assert [run["script"][-1] for run in sweep.list_runs().values()] == list(RATES)
     assert tuple(sweep.read_results()) == RATES

@@ -135,6 +135,7 @@ class ScriptWorkers:
         self._hold_deadline_s = math.inf
         self._created_s = time.monotonic()
         self._report_dirs: dict[str, Path] = {}
+        self._is_alone = True  # Whether no other command was running in this directory at the start.
         self._postponed: list[tuple[ProjectCopy, Callable[[], None]]] = []
         state_root = {**os.environ, **options.environment}.get(script_report.STATE_DIR_ENV_VAR)
         self._state_root = Path(state_root or LAUNCH_DIR).absolute()
@@ -197,8 +198,8 @@ class ScriptWorkers:
         # Another command in this directory may have the main worker. A task writes no files.
         writes_files = TASK_SCRIPT not in self._options.command
         has_other_main = monitor is not None and monitor.status.main_worker not in ("", machine)
-        is_alone = try_claim(Path.cwd(), "commands")
-        if writes_files and not is_alone and (is_first_command or not has_other_main):
+        self._is_alone = try_claim(Path.cwd(), "commands")
+        if writes_files and not self._is_alone and (is_first_command or not has_other_main):
             log.info(
                 "several workers run their commands in the same directory. Let your own code write files only "
                 "`if loscar.is_main_worker()`, or give each worker its own path",
@@ -389,6 +390,7 @@ class ScriptWorkers:
             "network": options.network,
             "report_dir": str(report_dir),
             "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if has_terminal else None,
+            "has_own_directory": self._is_alone or copy is not None,
             "gpus": variables.get(VISIBLE_DEVICES),
             "log_level": options.log_level,
             "detail_file": self._detail_file if has_terminal else None,

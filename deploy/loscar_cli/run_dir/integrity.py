@@ -7,6 +7,7 @@ from pathlib import Path
 
 from loscar_cli.options import explicit_options, read_run_config
 from loscar_cli.run_dir.reader import read_statuses, read_summary
+from loscar_cli.run_dir.training_records import require_trainings
 from loscar_core.project.trainings import SCRIPT_PENDING_FILE, find_latest_training
 from loscar_core.protocol.config import RunConfig
 from loscar_proto.formats.worker_state import require_intact_states
@@ -17,6 +18,7 @@ from loscar_server.resume import require_same_options
 def require_usable_files(run_dir: Path) -> None:
     """Raise UnreadableFileError if a file that a run needs is damaged, or from a newer release."""
     latest = find_latest_training(run_dir)
+    require_trainings(run_dir)
     read_statuses(latest)
     read_summary(latest)
     for directory in filter(Path.is_dir, [latest / "checkpoints", *latest.glob("checkpoints-[0-9]*")]):

@@ -11,7 +11,7 @@ import msgspec
 
 from loscar_cli.monitor.run_state import find_run_state
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import LoscarError
+from loscar_core.errors import LoscarError, UnreadableFileError
 from loscar_core.project.script_report import Report
 from loscar_core.project.training_identity import GENERATED_ARGUMENT
 from loscar_core.project.trainings import TRAININGS_FILE, find_training_dir, read_last_statuses
@@ -31,10 +31,20 @@ class TrainingRecord(msgspec.Struct):
 
 
 def read_trainings(launch_dir: Path) -> dict[int, TrainingRecord]:
-    """Return the records by number. A damaged file counts as empty, so trainings are then matched by position."""
+    """Return the records by number, or none if their file is damaged. Such a launch is shown, but cannot continue."""
     with suppress(LoscarError):
-        return read_stored_json(launch_dir / TRAININGS_FILE, dict[int, TrainingRecord]) or {}
+        return require_trainings(launch_dir)
     return {}
+
+
+def require_trainings(launch_dir: Path) -> dict[int, TrainingRecord]:
+    """Return the records by number. Raises UnreadableFileError."""
+    try:
+        return read_stored_json(launch_dir / TRAININGS_FILE, dict[int, TrainingRecord]) or {}
+    except UnreadableFileError as error:
+        raise error.with_hint(
+            "restore it from a backup, or rename it if the command starts all of its earlier trainings again, in order"
+        ) from None
 
 
 def list_training_keys(launch_dir: Path, count: int) -> tuple[str, ...]:

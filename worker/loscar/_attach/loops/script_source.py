@@ -73,10 +73,19 @@ def may_repeat_call() -> bool:
         filename, line = frame.f_code.co_filename, frame.f_lineno
         names = set(map(callee_name, enclosing_nodes(filename, line, ast.Call)))
         calls = (node for node in nodes_around(filename, line) if isinstance(node, ast.Call) and node.lineno > line)
-        if enclosing_nodes(filename, line, LoopNode) or any(callee_name(call) in names - {"print"} for call in calls):
+        repeated = (call for call in calls if callee_name(call) in names - {"print"})
+        if enclosing_nodes(filename, line, LoopNode) or not all(is_mode_switch(call, frame) for call in repeated):
             return True
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
             break  # The outer frames belong to a runner, such as a debugger.
+    return False
+
+
+def is_mode_switch(call: ast.Call, frame: FrameType) -> bool:
+    """Return whether a call is known to be the method `train` of a module, and so not that of a trainer."""
+    with suppress(Exception):
+        method = read_value(call.func, read_variables(frame))
+        return callee_name(call) == "train" and isinstance(method.__self__, torch.nn.Module)
     return False
 
 

@@ -21,7 +21,14 @@ from loscar._attach.loops.global_reads import GlobalReads
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.loop_setup import Script
 from loscar._attach.loops.model_uses import ModelUseWatcher
-from loscar._attach.loops.script_source import callee_name, is_library_code, nodes_around, read_value, script_frames
+from loscar._attach.loops.script_source import (
+    callee_name,
+    is_library_code,
+    is_mode_switch,
+    nodes_around,
+    read_value,
+    script_frames,
+)
 from loscar._hooks.frames import read_variables
 from loscar._hooks.loader import LOADER_CONTROL, NEXT_BATCH, LoaderEpoch
 from loscar._hooks.patches import Patches
@@ -153,17 +160,13 @@ def _trains_later(frame: FrameType) -> Answer:
         with suppress(Exception):
             callee = read_value(call.func, read_variables(frame))
         code, owner = getattr(callee, "__code__", None), getattr(callee, "__self__", None)
+        is_harmless = is_mode_switch(call, frame) or type(owner).__module__.startswith("sklearn.")
         if isinstance(code, CodeType) and not is_library_code(code):
             names |= set(_iter_names(code, callee.__globals__, set()))
-        elif TRAINING_CALL.fullmatch(callee_name(call)) and not _is_harmless_owner(owner, callee_name(call)):
+        elif TRAINING_CALL.fullmatch(callee_name(call)) and not is_harmless:
             return Answer.UNKNOWN
         names.add(callee_name(call))
     return Answer.of({"backward", "step"} <= names)
-
-
-def _is_harmless_owner(owner: object, method: str) -> bool:
-    is_mode_switch = method == "train" and isinstance(owner, torch.nn.Module)
-    return is_mode_switch or type(owner).__module__.startswith("sklearn.")
 
 
 def _iter_names(code: CodeType, variables: dict[str, Any], seen: set[CodeType]) -> Iterator[str]:

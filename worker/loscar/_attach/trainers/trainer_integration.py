@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import re
@@ -122,7 +123,7 @@ class TrainerIntegration:
         self._is_continued = status.round > 0 or status.phase == "recovering"
         self._accumulation_factor = int(status.config.get("accumulation_factor", 1))
         self._training = status.training
-        self._expects_further_run = status.training > 0 and may_repeat_call()
+        self._expects_further_run = status.training > 0 and _has_own_directory() and may_repeat_call()
         if self._role is Role.TRAINS_ONLY:
             return
         if not status.main_worker:
@@ -304,6 +305,11 @@ class TrainerIntegration:
         if self in _block_owners:
             _block_owners.remove(self)
             self._run.close()
+
+
+def _has_own_directory() -> bool:
+    """Return whether the supervisor knows that the rest of this script would not replace another worker's files."""
+    return bool(json.loads(os.environ.get(ATTACH_ENV_VAR, "{}")).get("has_own_directory"))
 
 
 def _claim_outputs(outputs: Iterable[tuple[str, str]]) -> None:
