@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from loscar_core.errors import ConfigError, ConnectError
+from loscar_core.errors import ConfigError, ConnectError, WorkerFailedError
 from tests.harness.networks import ssh_hosts
 from tests.harness.networks.ssh_hosts import Machine, SshHosts
 from tests.harness.processes.commands import Processes, wait_until
@@ -119,6 +119,11 @@ def test_detached_run_is_paused_resumed_and_attached_by_its_name(hosts: SshHosts
     script = hosts.project / "common.py"
     script.write_text(script.read_text().replace("epochs=4", "epochs=4000"))
     loscar(hosts, f"{DETACHED} --output runs --run-name night -- python train.py --lr 0.01")
+    workspace = hosts.gpu1.workspace
+
+    # With another --output, the launch has its own workspace, as another project would.
+    refused = loscar(hosts, f"{DETACHED} -- python folds.py", WorkerFailedError.exit_code)
+    assert "gpu1: run night of the project my_project is still going on there" in refused
     output = loscar(hosts, "pause night --output runs")
     assert "night is paused at step" in output
     assert "never trained" not in output
@@ -136,4 +141,4 @@ def test_detached_run_is_paused_resumed_and_attached_by_its_name(hosts: SshHosts
     loscar(hosts, "rm night --force --yes --output runs")
     wait_for_end(hosts.gpu1), wait_for_end(hosts.box)
     assert not (hosts.project / "runs/night").exists()
-    assert not (hosts.gpu1.workspace / "runs/night").exists()
+    assert not (workspace / "runs/night").exists()

@@ -43,6 +43,7 @@ class Transfers:
             remedy = "undo that, or pause the run and continue it with --run-name, which updates all hosts"
             raise HostError(f"it would train with other files than the run, because {fleet.changed_files}", remedy)
         found = await session.call(messages.Open(str(self._workspace.root)))
+        await session.call(messages.RequireIdleHost(self._name))
         await self._remove_earlier_job(found, spec)
 
         selected = set(map(str, fleet.files.copied))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ from hypothesis import strategies as st
 
 from loscar_cli.hosts.remote import messages
 from loscar_cli.hosts.remote.agent import Agent
-from loscar_cli.hosts.remote.workspace import Manifest, Workspace, list_files, list_results, read_stamps
+from loscar_cli.hosts.remote.workspace import HostError, Manifest, Workspace, list_files, list_results, read_stamps
 from loscar_cli.hosts.sync_plan import SyncPlan, plan_sync, record_results
 
 
@@ -73,6 +75,19 @@ def test_host_deletes_only_copies_and_moves_its_own_files_aside(host: Host) -> N
     host.make_room("edited", "rewritten", "data", "new-here")
     assert list_files(host.root / "kept-1").keys() == own
     assert sorted(os.listdir(host.project)) == ["cache", "edited"]
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("box", True), ("big-box", False), ("ox", False)])
+def test_job_of_another_project_occupies_only_its_own_host(name: str, is_refused: bool, host: Host) -> None:
+    other = Workspace(host.root.with_name(f"tagger-0123abcd-{name}"))
+    other.job.mkdir(parents=True)
+    other.lease.touch()
+    other.last_launch.write_text('{"run_dir": ".loscar/night"}')
+    refusal = pytest.raises(HostError, match="run night of the project tagger")
+    with other.lock.open("w") as lock, refusal if is_refused else nullcontext():
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        host.agent.answer(messages.RequireIdleHost("box"))
+    host.agent.answer(messages.RequireIdleHost("box"))
 
 
 def test_interrupted_copies_leave_no_file_that_counts_as_the_hosts_own(host: Host) -> None:

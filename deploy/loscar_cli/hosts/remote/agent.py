@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from loscar_cli.hosts.remote import messages
 from loscar_cli.hosts.remote.installation import CHANGES_FILE
 from loscar_cli.hosts.remote.job import Job, is_job_alive  # type: ignore[attr-defined,unused-ignore]  # Not on Windows.
-from loscar_cli.hosts.remote.survey import remove_paths, survey_host
+from loscar_cli.hosts.remote.survey import remove_paths, require_idle_host, survey_host
 from loscar_cli.hosts.remote.whole_files import copy_whole_files, probe_written_files
 from loscar_cli.hosts.remote.workspace import (
     CONTACT_FILE,
@@ -81,6 +81,8 @@ class Agent:
                 self._adopt_copy(name)
             case messages.Survey(directory):
                 return survey_host(Path(directory).expanduser().resolve())
+            case messages.RequireIdleHost(name):
+                require_idle_host(self._workspace, name)
             case messages.RemovePaths(directory, paths):
                 remove_paths(Workspace(Path(directory).expanduser().resolve()), paths)
             case messages.StartJob(spec):

@@ -222,6 +222,13 @@ class Survey(Request[HostUse]):
 
 
 @dataclass
+class RequireIdleHost(Request[None]):
+    """Raise HostError if another project's job is running on the host that the launcher calls `name`."""
+
+    name: str
+
+
+@dataclass
 class RemovePaths(Request[None]):
     """Delete these paths of the workspace in `directory`, unless its job needs them. This needs no `Open`."""
 

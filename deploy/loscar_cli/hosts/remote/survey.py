@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -43,6 +45,21 @@ def _read_job_run(workspace: Workspace) -> str:
     with suppress(HostError):
         return workspace.read_last_run() if workspace.job.exists() else ""
     return ""
+
+
+def require_idle_host(own: Workspace, host_name: str) -> None:
+    """Raise HostError if another workspace has a running job. Hosts may share their home, so the name must match."""
+    pattern = re.compile(rf"(\w*)-[0-9a-f]{{8}}-{re.escape(host_name)}")
+    for other in map(Workspace, sorted(own.root.parent.iterdir())):
+        project = pattern.fullmatch(other.root.name)
+        if project and other.root != own.root and other.lease.exists() and is_job_alive(other):
+            run = _read_job_run(other)
+            raise HostError(
+                f"run {run} of the project {project[1]} is still going on there",
+                f"use `loscar pause {run}` where it was launched, or take the host out of it with "
+                f"`unlink {shlex.quote(str(other.lease))}` there. To share the host, give it another `directory` "
+                "in a hosts file",
+            )
 
 
 def remove_paths(workspace: Workspace, paths: list[str]) -> None:
