@@ -161,6 +161,10 @@ def test_restored_momentum_decays_for_the_steps_that_the_others_have_taken(
                 optimizer.step()
         return weight[0].item()
 
+    if make is optim.AdamW and state_age > 1:  # The warm-up shortens the first steps.
+        updates = torch.arange(1, 51)
+        lengths = 0.9**updates / 0.999 ** (updates / 2) * (1 - 0.999 ** (200 + updates)).sqrt()
+        kept_fraction *= float((lengths * (updates / WARMUP_UPDATES).clamp(max=1)).sum() / lengths.sum())
     assert coast(state_age) / coast(0) == pytest.approx(kept_fraction, abs=1e-3)
 
 
@@ -192,3 +196,25 @@ def test_gradient_spike_lowers_the_scaled_rate_only_of_sgd_and_only_briefly(
             scale_update(optimizer, scaler.plan(optimizer, rate_factor=4.0, own_stride=1.0), undo)
             rates.append(optimizer.param_groups[0]["lr"])
     assert (rates[-10], rates[-9], rates[-1]) == pytest.approx((4.0, rate_at_spike, 4.0))
+
+
+@pytest.mark.parametrize("make", [optim.AdamW, partial(optim.SGD, momentum=0.9)])
+@pytest.mark.parametrize("age", [8, 30, 1000])
+def test_returning_worker_repeats_no_progress_and_takes_no_long_step(make: Any, age: int) -> None:
+    x, generator = nn.Parameter(torch.zeros(1000)), torch.Generator().manual_seed(0)
+    optimizer = make([x], lr=1e-3)
+
+    def take_steps(scaler: OptimizerScaler, count: int, slope: float) -> torch.Tensor:
+        path = [x.detach().clone()]
+        for _ in range(count):
+            x.grad = slope + torch.randn(1000, generator=generator)
+            with ExitStack() as undo:
+                scale_update(optimizer, scaler.plan(optimizer, 1.0, 1.0), undo)
+                optimizer.step()
+            path.append(x.detach().clone())
+        return torch.stack(path).diff(dim=0)
+
+    earlier = take_steps(OptimizerScaler(optimizer, 0), 200, slope=0.1)
+    later = take_steps(OptimizerScaler(optimizer, 0, state_age=age), 2 * WARMUP_UPDATES, slope=0.0)
+    assert abs(later[0].mean()) < 0.5 * abs(earlier[-1].mean())
+    assert later.norm(dim=1).max() < 1.3 * earlier[-1].norm()

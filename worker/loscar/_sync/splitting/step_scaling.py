@@ -33,7 +33,7 @@ from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_core.units import ceil_div
 
 WARMUP_UPDATES = 16
-"""Updates over which a new optimizer reaches its learning rate in a trained model."""
+"""Updates over which a new or outdated optimizer reaches its learning rate in a trained model."""
 
 FADE_IN_UPDATES = 8
 """Updates over which the scaling fades in. Each oscillation doubles this number, up to its square."""
@@ -121,7 +121,9 @@ class OptimizerScaler:
 
         # A restored momentum would repeat progress that the others have made since, so it first decays for their steps.
         decay_steps = max(s, self._state_age) if self._num_updates == 1 else s
-        is_scaled = max(rate_factor, decay_steps) > 1
+        # An average then consists of one gradient, as in a new optimizer, and so needs the same warm-up.
+        return_factor = self._num_updates / max(self._num_updates, min(WARMUP_UPDATES, 2 * (self._state_age - 1)))
+        is_scaled = max(rate_factor, decay_steps) > 1 or return_factor < 1
 
         # RMSprop has no bias correction, so its steps are too long until its mean square has built up. That must not
         # take a larger part of the script than on one machine, so this change does not fade in.
@@ -131,7 +133,7 @@ class OptimizerScaler:
         for group in optimizer.param_groups:
             factor, momentum_exponent = self._warmup_factor(), 1.0
             if is_scaled and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
-                factor *= rate_factor
+                factor *= rate_factor * (return_factor if momentum is Momentum.AVERAGE else 1)
                 if momentum is Momentum.SUM:
                     # Such an optimizer already gets a higher rate for its shorter momentum. If the script's own rate is
                     # high, both factors together can overflow the weights before the gradients oscillate.
