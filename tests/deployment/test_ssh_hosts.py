@@ -545,7 +545,7 @@ def test_second_run_is_refused_by_the_hosts_of_a_live_or_unfetched_run(hosts: Ss
     launch("monday", "--hosts gpu1,box --main-worker gpu1")
     for host in ("gpu1", "box"):
         refusal = launch("tuesday", f"--hosts {host} --main-worker {host}", WorkerFailedError.exit_code)
-        assert re.search(f"{host}: run monday is still going on there\n.*--run-name monday", refusal)
+        assert re.search(f"{host}: run monday is still going on there\n.*`loscar pause monday`", refusal)
     wait_for_batches(hosts.box)
 
     assert not (hosts.project / ".loscar/tuesday").exists()
