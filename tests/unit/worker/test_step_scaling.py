@@ -218,3 +218,10 @@ def test_returning_worker_repeats_no_progress_and_takes_no_long_step(make: Any, 
     later = take_steps(OptimizerScaler(optimizer, 0, state_age=age), 2 * WARMUP_UPDATES, slope=0.0)
     assert abs(later[0].mean()) < 0.5 * abs(earlier[-1].mean())
     assert later.norm(dim=1).max() < 1.3 * earlier[-1].norm()
+
+
+def test_returning_worker_keeps_the_rate_of_a_group_without_momentum() -> None:
+    groups = [{"params": [nn.Parameter(torch.ones(1))], "betas": (beta, 0.999)} for beta in (0.9, 0.0)]
+    optimizer = optim.Adam(groups)
+    plan = OptimizerScaler(optimizer, 0, state_age=100).plan(optimizer, 1.0, 1.0)
+    assert [scaling.rate_factor for scaling in plan] == [1 / WARMUP_UPDATES, 1]

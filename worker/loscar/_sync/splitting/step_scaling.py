@@ -133,7 +133,9 @@ class OptimizerScaler:
         for group in optimizer.param_groups:
             factor, momentum_exponent = self._warmup_factor(), 1.0
             if is_scaled and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
-                factor *= rate_factor * (return_factor if momentum is Momentum.AVERAGE else 1)
+                factor *= rate_factor
+                if momentum is Momentum.AVERAGE and return_factor < 1 and read_momenta(group):
+                    factor *= return_factor
                 if momentum is Momentum.SUM:
                     # Such an optimizer already gets a higher rate for its shorter momentum. If the script's own rate is
                     # high, both factors together can overflow the weights before the gradients oscillate.
