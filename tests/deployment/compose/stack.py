@@ -86,7 +86,9 @@ class StatusStream:
     def _read(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self._lines.put(line)
+            # If the container has just stopped, the engine writes its error to the command's standard output.
+            if not line.startswith("OCI runtime exec failed"):
+                self._lines.put(line)
 
     @property
     def ended(self) -> bool:
