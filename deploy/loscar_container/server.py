@@ -14,7 +14,7 @@ from threading import Event, Thread
 from loscar_cli import options
 from loscar_cli.commands.server import read_server_options
 from loscar_cli.launch.processes import module_command
-from loscar_cli.launch.run_history import Invocation, RunHistory
+from loscar_cli.launch.run_history import CONTAINER_CLAIM, Invocation, RunHistory
 from loscar_cli.log_format import FILE_ENV_VAR, announce
 from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
 from loscar_cli.monitor.trackers import check_trackers
@@ -27,6 +27,7 @@ from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import write_atomic
+from loscar_core.system.claims import try_claim
 from loscar_proto.rpc.address import LAUNCH_DIR, local_host, parse_address
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 
@@ -52,6 +53,7 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     # The first shard names the dashboard and the report.
     is_announcer = args.output is not None
     if is_announcer:
+        try_claim(project.state_dir, CONTAINER_CLAIM.format(project.run_dir.name))
         (project.state_dir / LINK_FILE).unlink(missing_ok=True)  # A killed server has left it.
         Thread(target=_announce_dashboard, args=[project, args.dashboard], daemon=True).start()
     is_unneeded = Event()

@@ -33,8 +33,10 @@ def end_processes(launched: Run) -> Run:
     """Pause a run if it is going on, fetch the files of its main host, and return the run as it is then.
 
     Raises:
+        ConfigError: If the run is going on in containers.
         ConnectError: If the main host does not answer.
     """
+    launched.reject_container()
     if launched.has_launcher:
         announce(f"Waiting until the `loscar launch` of {launched.name} has saved it.")
         request = launched.directory / PAUSE_FILE

@@ -30,6 +30,7 @@ def run(args: Namespace) -> int:
     from loscar_cli.runs.failover import replace_lost_main_host
 
     launched = find_run(args.output, args.run)
+    launched.reject_container()
     if launched.has_launcher and not (launched.directory / VACANCY_FILE).exists():
         print(f"{launched.name} is going on in another terminal. `loscar attach {launched.arguments}` follows it.")
         return 0

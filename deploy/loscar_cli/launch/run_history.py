@@ -39,6 +39,9 @@ SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
 NATIVE_DATA_SUFFIXES = frozenset({".arrow", ".feather", ".h5", ".hdf5", ".parquet", ".safetensors"})
 """Files with these suffixes count as inputs if the command names them. Others may be logs or databases."""
 
+CONTAINER_CLAIM = "container of {}"
+"""The server's container claims this key beside the history, with the name of its run."""
+
 HISTORY_FILE = "launch.json"
 
 VACANCY_FILE = "main-worker-vacant"

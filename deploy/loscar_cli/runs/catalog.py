@@ -15,7 +15,7 @@ from pathlib import Path
 
 from loscar_cli.hosts.fleet_record import FleetRecord
 from loscar_cli.hosts.remote_run import RemoteRun
-from loscar_cli.launch.run_history import HISTORY_FILE, Invocation, read_history
+from loscar_cli.launch.run_history import CONTAINER_CLAIM, HISTORY_FILE, Invocation, read_history
 from loscar_core.errors import ConfigError, UnreadableFileError
 from loscar_core.project.trainings import find_latest_training, split_training
 from loscar_core.system.claims import is_claimed
@@ -69,8 +69,18 @@ class Run:
         return self.is_latest and is_claimed(self.directory.parent, "launch")
 
     @property
+    def has_container(self) -> bool:
+        """Whether the run's server is running in a container of Compose, which has no launcher."""
+        return self.is_latest and is_claimed(self.directory.parent, CONTAINER_CLAIM.format(self.name))
+
+    @property
     def is_active(self) -> bool:
-        return self.remote is not None or self.has_launcher
+        return self.remote is not None or self.has_launcher or self.has_container
+
+    def reject_container(self) -> None:
+        """Raise ConfigError if the run's processes belong to Compose, which would start them again."""
+        if self.has_container:
+            raise ConfigError(f"{self.name} is going on in containers").with_hint("`docker compose down` pauses it")
 
     def reread(self) -> Run:
         """Return the run with its current record."""
@@ -146,8 +156,11 @@ def find_run_unless_server(args: Namespace, output: Path) -> Run | None:
     if os.environ.get("LOSCAR_JOIN") or not list_runs(output):
         return None
 
-    # Another kind of server, such as that of Compose, may have left its address here since.
     run = find_run(output, None)
+    if run.has_container:
+        return None
+
+    # Another kind of server may have left its address here since.
     address = find_modification_times(output, JoinUrlIssuer.LOCAL_URL_FILE).values()
     own = find_modification_times(find_latest_training(run.directory), "metrics.jsonl", "logs/server.log").values()
     return None if not run.is_active and max(address, default=0) > max(own, default=math.inf) else run

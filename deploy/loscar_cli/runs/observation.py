@@ -103,7 +103,8 @@ async def observe(run: Run, timeout_s: float | None = None) -> Observation:
 
     if on_host is None:
         lines, trainings = read_last_statuses(run.directory), read_trainings(run.directory)
-        has_ended, is_going_on = has_launch_ended(run.directory), run.has_launcher and remote is None
+        has_ended = has_launch_ended(run.directory)
+        is_going_on = (run.has_launcher and remote is None) or (run.has_container and not has_ended)
     else:
         lines = dict(on_host.statuses)
         trainings = msgspec.convert(on_host.trainings, dict[int, TrainingRecord], str_keys=True)

@@ -191,6 +191,15 @@ def test_fetch_downloads_the_model_of_a_running_server(stack: Stack) -> None:
     assert int(result.stdout) == report["bytes"] > 0, result.stderr
 
 
+def test_named_run_is_going_on_and_cannot_be_removed(stack: Stack) -> None:
+    server = stack.container("server")
+    (run,) = json.loads(stack.execute(server, "loscar", "runs", "--json").stdout)
+    assert (run["name"], run["state"]) == ("run-1", "running")
+    assert json.loads(stack.execute(server, "loscar", "status", "run-1", "--json").stdout)["members"]
+    for command in (["pause"], ["resume"], ["rm", "--force", "--yes"]):
+        assert "docker compose down" in stack.execute(server, "loscar", *command, "run-1").stderr
+
+
 def test_ending_the_run_leaves_the_model_in_the_project(stack: Stack) -> None:
     """After `loscar stop`, every container exits with status 0 and is not restarted."""
     stack.wait_for_status(lambda s: s["round"] >= 40, "40 rounds")
