@@ -160,10 +160,10 @@ def _trains_later(frame: FrameType) -> Answer:
         with suppress(Exception):
             callee = read_value(call.func, read_variables(frame))
         code, owner = getattr(callee, "__code__", None), getattr(callee, "__self__", None)
-        is_harmless = is_mode_switch(call, frame) or type(owner).__module__.startswith("sklearn.")
+        is_estimator = type(owner).__module__.startswith("sklearn.")
         if isinstance(code, CodeType) and not is_library_code(code):
             names |= set(_iter_names(code, callee.__globals__, set()))
-        elif TRAINING_CALL.fullmatch(callee_name(call)) and not is_harmless:
+        elif TRAINING_CALL.fullmatch(callee_name(call)) and not (is_estimator or is_mode_switch(call, frame)):
             return Answer.UNKNOWN
         names.add(callee_name(call))
     return Answer.of({"backward", "step"} <= names)

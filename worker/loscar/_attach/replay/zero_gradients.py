@@ -57,18 +57,19 @@ class ZeroGradients:
             is_whole_model = bool(self._dense) and id(find_traversed_module(parameters)) == model_id
             if is_whole_model:
                 key: object = model_id
-                parameters, is_skipped = change_detector.iter_parameters(), self._is_step_filled and bool(self._filled)
+                is_skipped = self._is_step_filled and bool(self._filled)
             else:
                 parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
                 key, is_skipped = (len(parameters), *map(id, parameters[:1])), self._are_zeros(parameters)
 
             # A skipped step has only zero gradients. Like its loss, its norm is that of the last computed step.
             if is_skipped:
-                return self._norms.get(key, self._norms.get(None, self._filled[0][0].new_zeros(()))).clone()
-            norm = clip(parameters, *args, **kwargs)
+                last_norm = self._norms.get(key, self._norms.get(None))
+                return self._filled[0][0].new_zeros(()) if last_norm is None else last_norm.clone()
+            norm = clip(change_detector.iter_parameters() if is_whole_model else parameters, *args, **kwargs)
             if len(self._norms) < MAX_KEPT_NORMS or key in self._norms:
-                # A gradient scaler's overflow belongs to one step.
-                self._norms[key] = self._norms[None] = norm.where(norm.isfinite(), self._norms.get(key, 0.0))
+                # A gradient scaler's overflow belongs to one step. `isfinite` would take four operations.
+                self._norms[key] = self._norms[None] = norm.where(norm < torch.inf, self._norms.get(key, 0.0))
             return norm
 
         patches.assign(CLIP_GRAD_NORM, clip_true_gradients)

@@ -302,7 +302,7 @@ class Continuation:
         if None not in self._contents.values():
             self._files.keep_only({content for contents in self._contents.values() for content in contents or ()})
         duration_s = max(self._group.gather(time.perf_counter() - started_s))
-        self._state.schedule_save(duration_s)
+        self._state.schedule_save(duration_s, is_snapshot=True)
         self._group.tell(Leader.schedule_snapshot, self._state.save_due_s)
         self._splitter.tell(lambda work: work.timer.record_saving(duration_s))
         self._stepped_s = time.perf_counter()

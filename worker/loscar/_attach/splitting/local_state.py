@@ -51,8 +51,11 @@ from loscar_proto.rpc.address import LAUNCH_DIR
 
 log = logging.getLogger("loscar.worker")
 
-MIN_SAVE_INTERVAL_S, MAX_SAVING_FRACTION = 4.0, 0.015
+MIN_SAVE_INTERVAL_S = 4.0
 """The interval is below a lone worker's pause, so that a small model's optimizer is saved with each of its sweeps."""
+
+MAX_SNAPSHOT_FRACTION, MAX_OPTIMIZER_FRACTION = 0.015, 0.005
+"""The parts of the time that saving may take. Without snapshots, no steps are repeated, so a state may be older."""
 
 USUAL_SAVE_INTERVAL_S, SAVE_INTERVAL_RUN_FRACTION = 30.0, 0.02
 """The interval grows with the run's time up to half of the server's default interval between two checkpoints."""
@@ -163,7 +166,7 @@ class LocalState:
         self._updated: WeakSet[Optimizer] = WeakSet()
         self._num_optimizers = 0
         self._has_warned = False
-        self.schedule_save(worker.flat_model.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
+        self.schedule_save(worker.flat_model.layout.num_parameters / EXPECTED_PARAMETERS_PER_S, is_snapshot=True)
         marker = self.directory / ".gitignore"
         self.created_at = group.ask("a search for earlier states", Leader.read_modification_time, marker)
         if not marker.exists():
@@ -240,10 +243,11 @@ class LocalState:
         """Save the state of `optimizer` from now on."""
         self._updated.add(optimizer)
 
-    def schedule_save(self, duration_s: float) -> None:
+    def schedule_save(self, duration_s: float, *, is_snapshot: bool) -> None:
         """Set `save_due_s`, after a save that has taken `duration_s`."""
         usual_s = min(USUAL_SAVE_INTERVAL_S, SAVE_INTERVAL_RUN_FRACTION * self._worker.status.elapsed_s)
-        self.save_due_s = time.perf_counter() + max(MIN_SAVE_INTERVAL_S, usual_s, duration_s / MAX_SAVING_FRACTION)
+        fraction = MAX_SNAPSHOT_FRACTION if is_snapshot else MAX_OPTIMIZER_FRACTION
+        self.save_due_s = time.perf_counter() + max(MIN_SAVE_INTERVAL_S, usual_s, duration_s / fraction)
 
     def _find_states(self, name: str) -> list[_SavedState]:
         """Return the saved states whose names match a pattern, oldest first. A worker may have had another name."""

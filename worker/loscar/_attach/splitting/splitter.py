@@ -173,7 +173,7 @@ class Splitter:
         if plan.save is not None:
             started_s = time.perf_counter()
             self.local_state.save_optimizers(plan.save)
-            self.local_state.schedule_save(duration_s := time.perf_counter() - started_s)
+            self.local_state.schedule_save(duration_s := time.perf_counter() - started_s, is_snapshot=False)
             self.tell(lambda splitter: splitter.timer.record_saving(duration_s))
         if plan.ends_loop:
             self._wait_for_end()
