@@ -50,6 +50,7 @@ def run(args: Namespace) -> int:
 
 def _check_removable(launched: Run, *, is_forced: bool) -> None:
     """Raise ConfigError if the run does not exist or is still needed."""
+    launched.reject_container()
     name, numbers = launched.name, list_trainings(launched.directory)
     if launched.is_active and not (is_forced and launched.number is None):
         raise ConfigError(f"{name} is still going on, or its files are not fetched").with_hint(

@@ -196,7 +196,7 @@ def test_named_run_is_going_on_and_cannot_be_removed(stack: Stack) -> None:
     (run,) = json.loads(stack.execute(server, "loscar", "runs", "--json").stdout)
     assert (run["name"], run["state"]) == ("run-1", "running")
     assert json.loads(stack.execute(server, "loscar", "status", "run-1", "--json").stdout)["members"]
-    for command in (["pause"], ["resume"], ["rm", "--force", "--yes"]):
+    for command in (["pause"], ["resume"], ["rm"], ["rm", "--force", "--yes"]):
         assert "docker compose down" in stack.execute(server, "loscar", *command, "run-1").stderr
 
 
