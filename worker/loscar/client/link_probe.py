@@ -32,7 +32,8 @@ DEFAULT_SUFFICIENT_RATE = 1e6
 
 CALL_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.5
-MEASUREMENT_INTERVAL_S = 30.0
+FIRST_MEASUREMENT_INTERVAL_S, MAX_MEASUREMENT_INTERVAL_S = 1.0, 30.0
+"""The time between measurements doubles. Machines are busy while they start, which can make any link look slow."""
 
 
 class LinkProbe:
@@ -71,9 +72,9 @@ class LinkProbe:
             )
 
         request = await make_request(0.0)
-        obstacle = ""
+        obstacle, interval_s = "", FIRST_MEASUREMENT_INTERVAL_S
         # The questions go on during later measurements, because the server exits soon after the end of the run.
-        next_request = asyncio.create_task(make_request(MEASUREMENT_INTERVAL_S))
+        next_request = asyncio.create_task(make_request(interval_s))
         try:
             while not (reply := await self._call(request)).may_join:
                 if reply.obstacle != obstacle:
@@ -81,8 +82,8 @@ class LinkProbe:
                     log.warning("%s", obstacle)
                 await asyncio.sleep(POLL_INTERVAL_S)
                 if next_request.done():
-                    request = next_request.result()
-                    next_request = asyncio.create_task(make_request(MEASUREMENT_INTERVAL_S))
+                    request, interval_s = next_request.result(), min(2 * interval_s, MAX_MEASUREMENT_INTERVAL_S)
+                    next_request = asyncio.create_task(make_request(interval_s))
         finally:
             next_request.cancel()
             await asyncio.gather(next_request, return_exceptions=True)
