@@ -5,9 +5,12 @@ emulated link with 10 Mbit/s of upload and 50 of download. All settings are the 
 of the installed PyTorch. A time lasts from the start of the first command to its exit.
 
 The script also runs alone with all, half and a quarter of its steps. The time in which it reaches the run's validation
-loss is interpolated between these. On CPUs, each machine has one core, and the first one's also runs the server. A GPU
-serves both machines, so `--sleep` should make each pass several times as long. The runs alone omit that sleep, and
-their times include it by calculation.
+loss is interpolated between these. The simulator repeats the run with the same model, link and duration of a step.
+Its time omits the start of the processes.
+
+On CPUs, each machine has one core, and the first one's also runs the server. Two busy cores of a host slow each other
+down, so the other runs take place two at a time too. A GPU serves both machines, so `--sleep` should make each pass
+several times as long. The runs alone omit that sleep, and their times include it by calculation.
 
 The benchmark fails unless both machines save the same model.
 
@@ -23,11 +26,11 @@ import filecmp
 import json
 import os
 import random
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -35,16 +38,20 @@ from typing import Any
 import numpy as np
 import torch
 from safetensors.torch import load_file, save_file
+from threadpoolctl import threadpool_limits
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks import _bench
+from benchmarks.learning import _scripts, _simulation
 from benchmarks.speedup import _home_line_script
+from benchmarks.speedup._home_line_script import WARMUP_FRACTION
 from loscar_core.system.kernel_loader import start_loading_kernels
 
 UPLOAD_BITS_PER_S = 10_000_000
 LINK = f"rtt=40ms,up={UPLOAD_BITS_PER_S}bit,down={5 * UPLOAD_BITS_PER_S}bit"
-CONTEXT, VALIDATION_BLOCKS, FILES_PER_BATCH = 128, 64, 100
+CONTEXT, VALIDATION_BLOCKS, FILES_PER_BATCH = 128, 60, 100
 LENGTHS = 1.0, 0.5, 0.25
+HEADINGS = "Run", "Time (s)", "Validation loss", "Speedup to an equal loss", "Steps for each average", "Upload in use"
 
 
 def write_inputs(arguments: argparse.Namespace, directory: Path) -> None:
@@ -86,9 +93,9 @@ class Experiment:
         flags = (f"--{name.replace('_', '-')}={value}" for name, value in options.items())
         return [sys.executable, _home_line_script.__file__, *flags]
 
-    def _start(self, name: str, core: int, command: list[str]) -> subprocess.Popen[bytes]:
+    def _start(self, name: str, core: int | None, command: list[str]) -> subprocess.Popen[bytes]:
         (directory := self._root / name).mkdir()
-        if self._arguments.device == "cpu":
+        if self._arguments.device == "cpu" and core is not None:
             command = ["taskset", "--cpu-list", str(sorted(os.sched_getaffinity(0))[core]), *command]
         with (directory / "log").open("wb") as log:
             environment = os.environ | {"OMP_NUM_THREADS": "1"}
@@ -105,18 +112,42 @@ class Experiment:
             sys.exit(f"the machine '{name}' has failed:\n{self._read(f'{name}/log')}")
         return time.monotonic()
 
-    @torch.no_grad()
-    def evaluate(self, path: str) -> float:
-        device = self._arguments.device
-        model: Any = AutoModelForCausalLM.from_pretrained(self._root / path)
-        batches = load_file(self._root / "inputs/blocks.safetensors", device)["validation"].split(4)
-        return statistics.fmean(model.to(device)(input_ids=batch, labels=batch).loss.item() for batch in batches)
+    def _make_recipe(self, path: str) -> _scripts.Recipe:
+        """Return the script's training for the simulator, starting from a saved model."""
+        arguments, device = self._arguments, torch.device(self._arguments.device)
+        model: Any = AutoModelForCausalLM.from_pretrained(self._root / path, use_cache=False)
+        model.to(device).train().register_forward_pre_hook(lambda _, inputs: inputs[0].to(device))
+        model.forward = torch.autocast(device.type, torch.bfloat16, enabled=device.type != "cpu")(model.forward)
+        blocks = load_file(self._root / "inputs/blocks.safetensors")
+        batches = iter(blocks["train"].split(arguments.batch_size))
 
-    def train_alone(self, steps: int) -> dict[str, float]:
+        def draw(split: str, *_: object) -> _scripts.Batch:
+            tokens = next(batches) if split == "train" else blocks[split]
+            return tokens, tokens
+
+        def loss(output: Any, tokens: torch.Tensor) -> torch.Tensor:
+            return _scripts.cross_entropy(output.logits[:, :-1].float(), tokens[:, 1:].to(device))
+
+        def schedule(progress: float) -> float:
+            return min(progress / WARMUP_FRACTION, (1 - progress) / (1 - WARMUP_FRACTION))
+
+        optimizer = torch.optim.AdamW(model.parameters(), arguments.learning_rate, fused=True)
+        sizes = arguments.steps, arguments.batch_size
+        return _scripts.Recipe(model, [optimizer], draw, *sizes, schedule, loss, max_grad_norm=1.0)
+
+    def evaluate(self, name: str) -> float:
+        recipe = self._make_recipe(f"{name}/final")
+        return recipe.validate(recipe.model)
+
+    def train_alone(self, length: float) -> dict[str, float]:
+        steps = round(length * self._arguments.steps)
         name, started_s = f"alone-{steps}", time.monotonic()
-        seconds = self._wait(name, self._start(name, 0, self._script(steps, 0.0))) - started_s
-        loss = self.evaluate(f"{name}/final")
-        return {"steps": steps, "seconds": seconds + steps * self._arguments.sleep, "loss": loss}
+        seconds = self._wait(name, self._start(name, None, self._script(steps, 0.0))) - started_s
+        return {"steps": steps, "seconds": seconds + steps * self._arguments.sleep}
+
+    def simulate(self, step_s: float) -> dict[str, float]:
+        run_s = self._arguments.steps * step_s / 2
+        return _simulation.simulate(lambda: self._make_recipe("inputs"), (1, 1), self._arguments.seed, run_s, LINK)
 
     def train_together(self) -> dict[str, Any]:
         script, started_s = ["--", *self._script(self._arguments.steps, self._arguments.sleep)], time.monotonic()
@@ -137,7 +168,9 @@ class Experiment:
         return {
             "seconds": ends_s[0],
             "home_end_s": ends_s[1],
-            "loss": self.evaluate("first/final"),
+            "loss": self.evaluate("first"),
+            "step_s": float(np.median(np.diff(passes_s[1]))),
+            "steps_per_average": statuses[-1]["steps_per_average"],
             "passes": [len(times_s) for times_s in passes_s],
             "training_s": [[times_s[min(1, len(times_s) - 1)], times_s[-1]] for times_s in passes_s],
             "upload_bytes": num_bytes,
@@ -175,19 +208,26 @@ def main() -> int:
         experiment = Experiment(arguments, root.absolute(), cleanup)
         run = experiment.train_together()
         print(json.dumps(run), file=sys.stderr, flush=True)
-        alone = [experiment.train_alone(round(length * arguments.steps)) for length in LENGTHS]
+        # A GPU that also ran the simulation would slow down the timed runs.
+        with ThreadPoolExecutor(2 if arguments.device == "cpu" else 1) as threads, threadpool_limits(1):
+            simulation = threads.submit(experiment.simulate, run["step_s"])
+            alone = list(threads.map(experiment.train_alone, LENGTHS))
+        simulated = simulation.result()
+        for each in alone:  # Loading a model changes PyTorch's global state, so it has to wait for the simulation.
+            each["loss"] = experiment.evaluate(f"alone-{each['steps']}")
 
     rows = [
-        [f"Alone, {each['steps']} steps", f"{each['seconds']:.0f}", f"{each['loss']:.3f}", "", ""] for each in alone
+        [f"Alone, {each['steps']} steps", f"{each['seconds']:.0f}", f"{each['loss']:.3f}", "", "", ""] for each in alone
     ]
-    speedup = find_equal_loss_seconds(run["loss"], alone) / run["seconds"]
-    cells = [f"{run['seconds']:.0f}", f"{run['loss']:.3f}", f"{speedup:.2f}", f"{run['upload_use']:.0%}"]
-    rows.append([f"Two machines, {arguments.steps} steps", *cells])
+    simulated["upload_use"] = 8 * simulated["upload_bytes"] / UPLOAD_BITS_PER_S / simulated["seconds"]
+    for name, each in (("Two machines", run), ("Their simulation", simulated)):
+        each["speedup"] = find_equal_loss_seconds(each["loss"], alone) / each["seconds"]
+        cells = f"{each['speedup']:.2f}", f"{each['steps_per_average']:.0f}", f"{each['upload_use']:.0%}"
+        rows.append([name, f"{each['seconds']:.0f}", f"{each['loss']:.3f}", *cells])
     settings = {name: value for name, value in vars(arguments).items() if name not in ("json", "output", "runs")}
-    result = {"settings": settings, "alone": alone, "run": run, "speedup_to_equal_loss": speedup}
-    headings = ["Run", "Time (s)", "Validation loss", "Speedup to an equal loss", "Upload in use"]
+    result = {"settings": settings, "alone": alone, "run": run, "simulation": simulated}
     errors = [] if run["has_same_model"] else ["the two machines have saved different models"]
-    return _bench.finish("home_line", arguments, result, headings, rows, errors=errors)
+    return _bench.finish("home_line", arguments, result, HEADINGS, rows, errors=errors)
 
 
 if __name__ == "__main__":
