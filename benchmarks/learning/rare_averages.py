@@ -9,8 +9,8 @@ DiLoCo averages in float32 after that many steps, which needs 15 times the uploa
 line could carry. For each case, the first seed chooses the outer rate and momentum of DiLoCo, and the learning rate of
 SparseLoCo. The speedup to an equal loss is defined as in `thin_link.py`, and excludes the time for the final exchange.
 
-    python benchmarks/learning/rare_averages.py                       up to an hour on two cores
-    python benchmarks/learning/rare_averages.py --no-peers            without DiLoCo and SparseLoCo
+    python benchmarks/learning/rare_averages.py                       over two hours on two cores
+    python benchmarks/learning/rare_averages.py --peers 2:256         DiLoCo and SparseLoCo only in this case
     python benchmarks/learning/rare_averages.py --reuse-baselines     only LOSCAR, after a change of the rule
 """
 
@@ -125,36 +125,31 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=LONG_SCRIPTS, default=list(LONG_SCRIPTS))
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="MACHINES:STEPS")
-    baselines = parser.add_mutually_exclusive_group()
-    baselines.add_argument("--reuse-baselines", action="store_true", help="keep the recorded runs without LOSCAR")
-    baselines.add_argument("--no-peers", action="store_true", help="compare LOSCAR only with the script alone")
+    parser.add_argument("--peers", nargs="*", choices=CASES, default=list(CASES), help="cases in which they run")
+    parser.add_argument("--reuse-baselines", action="store_true", help="keep the recorded runs without LOSCAR")
     _trainings.add_options(parser)
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     data = quality.prepare_data(arguments.data_dir)
     trainings = _trainings.Trainings(arguments, data)
-    recorded = _tables.load("rare_averages") if arguments.reuse_baselines else None
-    if recorded and (missing := [name for name in arguments.cases if name not in recorded["cases"]]):
-        parser.error(f"--reuse-baselines needs recorded cases, and the result lacks {', '.join(missing)}")
+    recorded = _tables.load("rare_averages") if arguments.reuse_baselines else {"alone": {}, "cases": {}}
 
-    def measure_curve(script: str) -> list[float]:
+    def measure_curve(script: str) -> Any:
+        if script in recorded["alone"]:
+            return recorded["alone"][script]
         train = partial(trainings.train_baseline, script, 1.0)
         return [fmean(train(seed, length=length) for seed in quality.SEEDS_ALONE) for length in quality.LENGTHS]
 
     def measure(name: str, script: str) -> dict[str, Any]:
-        case = CASES[name]
-        if recorded:
-            peers = recorded["cases"][name][script]
-        else:
-            peers = {} if arguments.no_peers else measure_peers(trainings, data, seeds, script, case)
+        case, peers = CASES[name], recorded["cases"].get(name, {}).get(script, {})
+        if name in arguments.peers and not PEERS.keys() <= peers.keys():
+            peers = measure_peers(trainings, data, seeds, script, case)
         run = partial(simulate, partial(make_recipe, script, data), case)
         prefix = f"rare-{script}-{case.machines}-{case.interval}"
         return {**peers, "loscar": [trainings.compute(f"{prefix}-{seed}", partial(run, seed)) for seed in seeds]}
 
     scripts = arguments.scripts
-    curves = (
-        recorded["alone"] if recorded else dict(zip(scripts, trainings.map(measure_curve, zip(scripts)), strict=True))
-    )
+    curves = dict(zip(scripts, trainings.map(measure_curve, zip(scripts)), strict=True))
     results = iter(trainings.map(measure, product(arguments.cases, scripts)))
     cases = {name: {script: next(results) for script in scripts} for name in arguments.cases}
 
@@ -165,9 +160,9 @@ def main() -> int:
         labels = [str(LONG_SCRIPTS[s].__doc__).partition(",")[0] + " (held out)" * (s == HELD_OUT) for s in scripts]
         means = "Geometric mean", map(geometric_mean, zip(*speedups, strict=True)), fmean(uses)
         for label, values, use in (*zip(labels, speedups, uses, strict=True), means):
-            rows.append([*CASES[name], label, *(f"{value:.2f}" for value in values), f"{use:.0%}"])
-    methods = ["LOSCAR", *(label for name, label in PEERS.items() if name in cases[arguments.cases[0]][scripts[0]])]
-    headings = ["Machines", "Steps for each average", "Script", *methods, "Upload in use"]
+            own, *others = (f"{value:.2f}" for value in values)
+            rows.append([*CASES[name], label, own, *(others or ["–"] * len(PEERS)), f"{use:.0%}"])
+    headings = ["Machines", "Steps for each average", "Script", "LOSCAR", *PEERS.values(), "Upload in use"]
     return _bench.finish("rare_averages", arguments, {"seeds": seeds, "alone": curves, "cases": cases}, headings, rows)
 
 
