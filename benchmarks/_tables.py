@@ -124,8 +124,7 @@ SUMMARIES: dict[str, Callable[[], Table]] = {
     ),
     "rare_averages:summary": lambda: select(
         "rare_averages",
-        ("Machines", "Steps for each average", "LOSCAR", "Upload in use"),
-        {"LOSCAR": "Speedup to an equal loss"},
+        ("Machines", "Steps for each average", "LOSCAR", "DiLoCo", "SparseLoCo", "Upload in use"),
         where=lambda row: row["Script"] == "Geometric mean",
     ),
     "estimated_speedup:summary": lambda: select(
