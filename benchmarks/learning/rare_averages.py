@@ -11,7 +11,7 @@ SparseLoCo. The speedup to an equal loss is defined as in `thin_link.py`, and ex
 
     python benchmarks/learning/rare_averages.py                       over two hours on two cores
     python benchmarks/learning/rare_averages.py --peers 2:256         DiLoCo and SparseLoCo only in this case
-    python benchmarks/learning/rare_averages.py --reuse-baselines     only LOSCAR, after a change of the rule
+    python benchmarks/learning/rare_averages.py --reuse-baselines     LOSCAR, and the baselines that are not recorded
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=LONG_SCRIPTS, default=list(LONG_SCRIPTS))
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="MACHINES:STEPS")
-    parser.add_argument("--peers", nargs="*", choices=CASES, default=list(CASES), help="cases in which they run")
+    parser.add_argument("--peers", nargs="*", choices=CASES, default=list(CASES), help="cases that also run the peers")
     parser.add_argument("--reuse-baselines", action="store_true", help="keep the recorded runs without LOSCAR")
     _trainings.add_options(parser)
     arguments = parser.parse_args()
