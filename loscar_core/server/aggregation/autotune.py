@@ -118,6 +118,13 @@ TUNING_INTERVAL_S, TUNING_INTERVAL_ROUNDS = 2.0, 8
 SLOW_TUNING_INTERVAL_S, SLOW_TUNING_INTERVAL_ROUNDS = 10.0, 3
 """A decision is due when both the time and the number of rounds of either pair have passed since the last one."""
 
+FULL_ROUND_WAIT_STEPS, FIRST_FULL_ROUND_WAIT_S = 8, 60.0
+"""Time after a decision in which only full rounds count for a large model: in steps, or until their duration is known.
+
+One step can span many rounds of such a model. A worker's contributions are empty from a change of the settings until
+its next step, and a slower worker's are empty most of the time. Such rounds would make a slow link seem fast.
+"""
+
 HYSTERESIS_FACTOR = 1.6
 """A setting is not changed while it is within this factor of its optimum."""
 
@@ -158,8 +165,11 @@ class _RoundTimer:
         self._durations_s.append(duration_s)
         self._rounds_since_decision += 1
 
+    def waited_s(self, now: float) -> float:
+        return now - self._last_decision_s
+
     def is_due(self, now: float) -> bool:
-        return is_tuning_due(self._rounds_since_decision, now - self._last_decision_s)
+        return is_tuning_due(self._rounds_since_decision, self.waited_s(now))
 
     def on_decision(self, now: float) -> None:
         self._last_decision_s = now
@@ -226,6 +236,7 @@ class AutoTuner:
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
         self._has_reported = False
         self._round_s = 0.0
+        self._full_round_wait_s = FIRST_FULL_ROUND_WAIT_S if self._memory_policy.works_in_ranges else -math.inf
         self.replies = ReplyTrials()
         self.turns = TurnTrials()
 
@@ -291,15 +302,17 @@ class AutoTuner:
         self.sweep_length = max(1, min(self._num_parameters, round(length)))
         self.count = ceil_div(self._num_parameters, self.sweep_length)
 
-    def on_commit(self, plan: RoundPlan, duration_s: float, now: float) -> None:
+    def on_commit(self, plan: RoundPlan, duration_s: float, now: float, *, is_full: bool) -> None:
         """Record the duration of a committed round, if it used the current settings.
 
         Args:
             duration_s: Seconds from the opening of the round to its commit, including the pause.
+            is_full: Whether all of its contributions had values.
         """
         self._timer.start(now)
         if plan.kind.is_regular and (plan.count, plan.contribution_bytes) == (self.count, self.round_bytes):
-            self._timer.record(max(0.0, duration_s - self.pause_s))
+            if is_full or self._timer.waited_s(now) >= self._full_round_wait_s:
+                self._timer.record(max(0.0, duration_s - self.pause_s))
             if self._tunes_pause and duration_s < MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR:
                 # The links have become faster. Lengthen the pause now, because the next decision may be far away.
                 self.pause_s += MIN_ROUND_INTERVAL_S - duration_s
@@ -318,6 +331,9 @@ class AutoTuner:
             A log line after the first decision and whenever the round size changes; otherwise None.
         """
         self._timer.on_decision(now)
+        step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
+        if self._memory_policy.works_in_ranges and step_s is not None:
+            self._full_round_wait_s = FULL_ROUND_WAIT_STEPS * step_s
         measured_bytes = self.round_bytes
         measured_s, fixed_s = self._timer.update_estimate(measured_bytes)
         rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
@@ -335,7 +351,6 @@ class AutoTuner:
         if not (self._tunes_density or self._tunes_encoding or self._tunes_pause):
             return None
         per_byte_s = (measured_s - fixed_s) / measured_bytes
-        step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
         if self._tunes_encoding and step_s is not None:
             self.encoding = choose_encoding(
                 self._encodings,

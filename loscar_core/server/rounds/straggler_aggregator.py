@@ -219,7 +219,8 @@ class StragglerAggregator(Aggregator):
             self.end()  # When the run ends, the straggler gets the final global model, or else this round's commit.
             self._owes_commit = True
             return messages
-        self.planner.tuner.on_commit(accumulator.plan, now - self.opened_s, now)
+        is_full = accumulator.has_sent_values(slot)
+        self.planner.tuner.on_commit(accumulator.plan, now - self.opened_s, now, is_full=is_full)
         if self.planner.tuner.is_due(now):
             self.planner.tuner.autotune([self.member.stats.speed], now)
         return [*messages, self.make_commit_message(self._open(now), elapsed_s)]

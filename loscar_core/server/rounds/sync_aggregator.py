@@ -398,7 +398,9 @@ class SyncAggregator(Aggregator):
             member.on_round_missed(waited_s=max(0.0, now - self.pause_end_s))
             self._record_rate(member, plan, now, has_arrived=False)
         if not accumulator.reopened:
-            self.planner.tuner.on_commit(plan, now - self.opened_s, now)
+            senders = (member for member in self.barrier.active_participants() if member.slot in complete_slots)
+            is_full = all(accumulator.has_sent_values(member.slot, member.stats.num_turns) for member in senders)
+            self.planner.tuner.on_commit(plan, now - self.opened_s, now, is_full=is_full)
         self._recent_round_bytes.append(ceil_div(plan.contribution_bytes, self.planner.tuner.turns.count))
 
     def aggregator_for(self, member: Member) -> Aggregator:

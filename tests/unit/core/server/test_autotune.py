@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, field, replace
 
@@ -13,7 +14,7 @@ from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.model_size_policy import MemoryPolicy
-from loscar_core.protocol.round_plan import RoundKind, plan_round
+from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan, plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.autotune import (
@@ -43,6 +44,7 @@ class Link:
         noise: Maximum random increase in the duration of a round, as a fraction.
         has_exact_step_time: Whether reports exclude the time of the unfinished step. Otherwise the measured step time
             can jump after many minutes, when a step first ends on the other side of a heartbeat.
+        copy_interval_s: Time between the worker's copies of a part of a large model, or 0 if no round lacks values.
     """
 
     dimension: int = 1_000_000
@@ -54,6 +56,7 @@ class Link:
     overhead_fraction: float = 0.0
     noise: float = 0.0
     has_exact_step_time: bool = False
+    copy_interval_s: float = 0.0
     stride: float = 1.0
     device: str = "cpu"
     config: RunConfig = field(default_factory=RunConfig)
@@ -66,6 +69,15 @@ class Link:
         self.log: list[tuple[float, str]] = []
         self._random = random.Random(1)
         self._beat_s = HEARTBEAT_S
+        self._copy_s = 0.0
+        self._copies: list[RoundPlan] = []
+
+    def _take_copy(self, plan: RoundPlan) -> bool:
+        """Return whether the worker has values for a round. A change of the settings makes its copies useless."""
+        if self.now >= self._copy_s:
+            self._copy_s += self.copy_interval_s
+            self._copies = [plan] * math.ceil(MAX_COPY_FRACTION_PER_STEP * self.length)
+        return bool(self._copies) and self._copies.pop().equals_except_round(plan)
 
     def run(self, seconds: float) -> AutoTuner:
         until = self.now + seconds
@@ -75,7 +87,8 @@ class Link:
                 self.config, self.dimension, TransferSizes(), 1, tuner.count, tuner.encoding.wire_dtype, stopping=False
             )
             plan = replace(plan, top_k=tuner.top_k)
-            duration_s = self.fixed_s + plan.contribution_bytes / self.rate
+            has_values = self._take_copy(plan)
+            duration_s = self.fixed_s + has_values * plan.contribution_bytes / self.rate
             duration_s = tuner.pause_s + duration_s * (1 + self.noise * self._random.random())
             self.now += duration_s
             self.sent += 1
@@ -88,7 +101,7 @@ class Link:
                 idle_s = max(0.0, self._beat_s - steps * self.step_s) if self.has_exact_step_time else 0.0
                 self.speed.on_report(replace(report, rtt_s=self.rtt_s, idle_s=idle_s, device=self.device))
                 self._beat_s += HEARTBEAT_S
-            tuner.on_commit(plan, duration_s, self.now)
+            tuner.on_commit(plan, duration_s, self.now, is_full=has_values)
             if tuner.is_due(self.now) and (text := tuner.autotune([self.speed], self.now, self.stride)) is not None:
                 self.log.append((self.now, text))
         return self.tuner
@@ -177,6 +190,32 @@ def test_very_large_model_with_long_steps_gets_small_non_empty_rounds() -> None:
     link.run(2000)
     assert link.length == 128
     assert 6 * link.step_s < link.sweep_s < 12 * link.step_s
+
+
+@pytest.mark.parametrize("dimension", [20_000_000, 82_000_000, 500_000_000])
+@pytest.mark.parametrize("step_s", [1.5, 4.2, 15.0])
+@pytest.mark.parametrize("slowdown", [1, 2, 3])
+def test_empty_rounds_between_long_steps_do_not_make_a_link_seem_fast(
+    dimension: int, step_s: float, slowdown: int
+) -> None:
+    """The link carries the model in int2 within four steps of the fastest worker, and belongs to a slower one."""
+    rate = payload_size(WireDtype.INT2, dimension) / (4 * step_s)
+    link = Link(
+        dimension, rate=rate, step_s=step_s, copy_interval_s=slowdown * step_s, config=RunConfig(split_work=True)
+    )
+    link.run(40 * step_s)
+    link.log.clear()
+    assert link.run(200 * step_s).encoding.wire_dtype is WireDtype.INT2
+    assert link.log == []
+
+
+def test_tuner_decides_although_a_worker_sends_no_values_for_long() -> None:
+    link = Link(82_000_000, step_s=2.0)
+    tuner = link.run(60)
+    plan = plan_round(link.config, link.dimension, TransferSizes(), 1, tuner.count, WireDtype.INT2, stopping=False)
+    for index in range(40):
+        tuner.on_commit(plan, 0.5, link.now + index / 2, is_full=False)
+    assert tuner.is_due(link.now + 20)
 
 
 @given(st.floats(0.001, 0.5), st.floats(0.0, 1.0), st.floats(1e4, 1e10), st.floats(0.001, 20.0), st.integers(1, 10**9))
