@@ -2,16 +2,16 @@
 
 An MLP trains with AdamW and the default settings, over the loopback interface. Each script has one thread. A start
 lasts from the command to the first computed pass, and a finish from the last pass to the exit. The floor of both, and
-of a step, is the script alone. The other floors copy or write the same bytes, or import the same libraries.
+of a step, is the script alone. Two busy cores slow each other down, so the steps of two workers are compared with two
+independent copies of the script. The other floors copy or write the same bytes, or import the same libraries.
 
-    python benchmarks/speedup/commands.py      ten minutes on two idle cores, 12 GB
+    python benchmarks/speedup/commands.py      ten to twenty minutes on two idle cores, 12 GB
 """
 
 from __future__ import annotations
 
 import json
 import os
-import signal
 import statistics
 import subprocess
 import sys
@@ -28,8 +28,8 @@ from benchmarks import _bench
 from benchmarks.speedup import _commands_script
 from loscar_core.system.kernel_loader import start_loading_kernels
 
-STEPS = {1_000_000: 3000, 100_000_000: 40}
-"""Steps of a short run, by the model's size. They take about 15 s."""
+STEPS = {1_000_000: 1500, 100_000_000: 30}
+"""Steps of a short run, by the model's size."""
 
 LONG_RUN_FACTOR, MAX_WAIT_S, LOAD_TEST_S = 100, 600, 7
 LOOPBACK = "--listen", "127.0.0.1:0"
@@ -89,12 +89,18 @@ class Command:
         self.wait_until(lambda: len(self.passes_s) >= count, interval_s=0.5)
         return self.passes_s[0]
 
-    def wait(self, *, is_interrupted: bool = False) -> float:
+    def wait(self) -> float:
         """Return the seconds from the start to the exit."""
         self.wait_until(lambda: self.process.poll() is not None)
-        if self.process.returncode and not is_interrupted:
+        if self.process.returncode:
             sys.exit(f"{self.process.args!r} has failed:\n{self.output[-3000:]}")
         return self.age_s
+
+    def terminate(self) -> float:
+        """Send SIGTERM, and return the seconds until the exit. Without a terminal, SIGINT would have a grace period."""
+        signaled_s = self.age_s
+        self.process.terminate()
+        return self.wait_until(lambda: self.process.poll() is not None) - signaled_s
 
 
 class Experiment:
@@ -105,6 +111,9 @@ class Experiment:
         root.mkdir(parents=True)
         self._alone = self._start("alone", self._script(self._steps))
         self._alone_finish_s = self._alone.wait() - self._alone.passes_s[-1]
+        self._copies = [self._start(name, self._script(self._steps // 2)) for name in ("alone", "copy")]
+        for each in self._copies:
+            each.wait()
         self._import_s = self._start("alone", [sys.executable, "-c", "import grpc, numpy"]).wait()
 
         values, copy = np.ones(num_parameters, np.float32), np.ones(num_parameters, np.float32)
@@ -129,8 +138,8 @@ class Experiment:
         return Timing(operation, seconds, "Script alone", self._alone.passes_s[0])
 
     def _compare_steps(self, operation: str, *commands: Command) -> Timing:
-        step_s = statistics.fmean(command.step_s for command in commands)
-        return Timing(operation, step_s, "Script alone", self._alone.step_s)
+        step_s, floor_s = (statistics.fmean(each.step_s for each in group) for group in (commands, self._copies))
+        return Timing(operation, step_s, "Two copies of the script", floor_s)
 
     def _compare_finish(self, operation: str, seconds: float) -> Timing:
         return Timing(operation, seconds, "Script alone", self._alone_finish_s)
@@ -139,17 +148,15 @@ class Experiment:
         launch = self._launch("short", self._steps)
         finish_s = launch.wait() - launch.passes_s[-1]
         yield self._compare_start("`launch`: start", launch.passes_s[0])
-        yield self._compare_steps("`launch`: step", launch)
+        yield Timing("`launch`: step", launch.step_s, "Script alone", self._alone.step_s)
         yield self._compare_finish("`launch`: finish", finish_s)
 
     def time_long_run(self) -> Iterator[Timing]:
         steps = LONG_RUN_FACTOR * self._steps
         launch = self._launch("long", steps)
         launch.wait_for_passes(self._steps // 2)
-        interrupted_s = launch.age_s
-        launch.process.send_signal(signal.SIGINT)
-        pause_s = launch.wait(is_interrupted=True) - interrupted_s
-        yield Timing("`launch`: pause", pause_s, "Write the model and the optimizer", 3 * self._write_s)
+        floor_s = self._alone_finish_s + 2 * self._write_s
+        yield Timing("`launch`: pause", launch.terminate(), "Script's finish, write the optimizer", floor_s)
 
         launch = self._launch("long", steps)
         yield self._compare_start("`launch`: continue", launch.wait_for_passes(self._steps // 2))
@@ -162,10 +169,8 @@ class Experiment:
         yield self._compare_start("`join`: start", join.wait_for_passes(self._steps))
         yield self._compare_steps("`join`: step", join)
 
-        launch.process.send_signal(signal.SIGINT)
-        launch.wait(is_interrupted=True)
-        join.process.terminate()
-        join.wait(is_interrupted=True)
+        launch.terminate()
+        join.terminate()
         yield Timing("`report`", self._loscar("long", "report", ".loscar/run-1").wait(), "Import gRPC", self._import_s)
 
     def time_separate_server(self) -> Iterator[Timing]:
@@ -190,8 +195,7 @@ class Experiment:
 
         self._loscar("server", "stop", address).wait()
         yield self._compare_finish("`loscar.join`: finish", max(each.wait() - each.passes_s[-1] for each in workers))
-        server.process.terminate()
-        server.wait(is_interrupted=True)
+        server.terminate()
 
     def time_experiments(self) -> Iterator[Timing]:
         load_test = self._loscar("load", "loadtest", "--workers", "2", "--params", str(self._size))
