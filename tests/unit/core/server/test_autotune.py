@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from torch import nn
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
@@ -21,11 +22,13 @@ from loscar_core.server.aggregation.autotune import (
     MAX_OVERHEAD_FRACTION,
     MAX_SWEEP_LENGTH,
     MIN_ROUND_INTERVAL_S,
+    TUNING_INTERVAL_ROUNDS,
     AutoTuner,
 )
 from loscar_core.server.aggregation.encodings import Encoding
 from loscar_core.server.aggregation.worker_speed import WorkerSpeedEstimator
 from tests.harness.protocol.cluster import make_cluster
+from tests.harness.protocol.lone_worker import LoneWorker
 
 HEARTBEAT_S = 2.0
 
@@ -207,6 +210,18 @@ def test_empty_rounds_between_long_steps_do_not_make_a_link_seem_fast(
     link.log.clear()
     assert link.run(200 * step_s).encoding.wire_dtype is WireDtype.INT2
     assert link.log == []
+
+
+@pytest.mark.parametrize("has_values", [False, True])
+def test_server_measures_only_the_rounds_with_values_of_a_large_model(has_values: bool) -> None:
+    worker = LoneWorker(nn.Linear(100, 50), WireDtype.FLOAT32)
+    for _ in range(TUNING_INTERVAL_ROUNDS):
+        if has_values:
+            worker.train()
+        worker.run_round()
+    aggregator = worker.server.handler.aggregator
+    assert aggregator.replica.position.round == TUNING_INTERVAL_ROUNDS
+    assert aggregator.planner.tuner.is_due(20.0) == has_values
 
 
 def test_tuner_decides_although_a_worker_sends_no_values_for_long() -> None:
