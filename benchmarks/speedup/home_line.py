@@ -14,7 +14,7 @@ several times as long. The runs alone omit that sleep, and their times include i
 
 The benchmark fails unless both machines save the same model.
 
-    python benchmarks/speedup/home_line.py      fine-tunes DistilGPT2 on two idle cores
+    python benchmarks/speedup/home_line.py      fine-tunes DistilGPT2 on two idle cores, for up to an hour
     python benchmarks/speedup/home_line.py --from-scratch --device cuda --sleep 0.08 --steps 6000 --batch-size 16 \\
         --learning-rate 6e-4 --output FILE
 """
