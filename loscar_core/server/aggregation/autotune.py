@@ -119,7 +119,10 @@ SLOW_TUNING_INTERVAL_S, SLOW_TUNING_INTERVAL_ROUNDS = 10.0, 3
 """A decision is due when both the time and the number of rounds of either pair have passed since the last one."""
 
 FULL_ROUND_WAIT_STEPS, FIRST_FULL_ROUND_WAIT_S = 8, 60.0
-"""Time after a decision in which only full rounds count for a large model: in steps, or until their duration is known.
+"""How long after a decision the tuner of a large model times only *full* rounds, in which every worker has sent values.
+
+The wait is in steps of the fastest worker, or in seconds while the duration of a step is unknown. It is limited because
+a worker may stop training.
 
 One step can span many rounds of such a model. A worker's contributions are empty from a change of the settings until
 its next step, and a slower worker's are empty most of the time. Such rounds would make a slow link seem fast.
