@@ -29,7 +29,7 @@ from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.shard import Shard
-from loscar_core.server.aggregation.autotune import (
+from loscar_core.server.aggregation.round_timer import (
     FIRST_TUNING_DELAY_S,
     SLOW_TUNING_INTERVAL_S,
     TUNING_INTERVAL_S,

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import deque
 from collections.abc import Collection, Sequence
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
@@ -31,6 +30,7 @@ from loscar_core.server.aggregation.encodings import (
     choose_own_dtype,
     list_encodings,
 )
+from loscar_core.server.aggregation.round_timer import HYSTERESIS_FACTOR, RoundTimer, is_within
 from loscar_core.server.aggregation.trials import ReplyTrials, TurnTrials
 from loscar_core.server.aggregation.worker_speed import WorkerSpeedEstimator
 from loscar_core.split_work.ranges import Range, total_length
@@ -111,26 +111,6 @@ A shorter time is mostly the server's CPU time, which further messages would onl
 INITIAL_ROUND_BYTES = 1 << 20
 """Payload size of the first rounds, before the links are measured. Small models start with smaller rounds."""
 
-FIRST_TUNING_DELAY_S = 5.0
-"""Time from the first commit to the first decision, so that the members have reported their speeds."""
-
-TUNING_INTERVAL_S, TUNING_INTERVAL_ROUNDS = 2.0, 8
-SLOW_TUNING_INTERVAL_S, SLOW_TUNING_INTERVAL_ROUNDS = 10.0, 3
-"""A decision is due when both the time and the number of rounds of either pair have passed since the last one."""
-
-FULL_ROUND_WAIT_STEPS, FIRST_FULL_ROUND_WAIT_S = 8, 60.0
-"""How long after a decision the tuner of a large model times only *full* rounds, in which every worker has sent values.
-
-The wait is in steps of the fastest worker, or in seconds while the duration of a step is unknown. It is limited because
-a worker may stop training.
-
-One step can span many rounds of such a model. A worker's contributions are empty from a change of the settings until
-its next step, and a slower worker's are empty most of the time. Such rounds would make a slow link seem fast.
-"""
-
-HYSTERESIS_FACTOR = 1.6
-"""A setting is not changed while it is within this factor of its optimum."""
-
 MAX_PAYLOAD_GROWTH_FACTOR = 4
 """Maximum factor by which one decision enlarges rounds, because a round that is too large delays all members."""
 
@@ -138,69 +118,6 @@ MAX_PAYLOAD_GROWTH_FACTOR = 4
 def has_only_tables(tables: Sequence[Range], num_parameters: int) -> bool:
     """Return whether these embedding tables are the whole model, apart from biases and the like."""
     return total_length(tables) >= MIN_TABLE_FRACTION * num_parameters
-
-
-def is_tuning_due(num_rounds: int, waited_s: float) -> bool:
-    """Return whether the tuner decides again after this many rounds and seconds since its previous decision."""
-    if waited_s >= TUNING_INTERVAL_S and num_rounds >= TUNING_INTERVAL_ROUNDS:
-        return True
-    return waited_s >= SLOW_TUNING_INTERVAL_S and num_rounds >= SLOW_TUNING_INTERVAL_ROUNDS
-
-
-class _RoundTimer:
-    """Measures the duration of regular rounds, and schedules the auto-tuner's decisions."""
-
-    def __init__(self, first_delay_s: float) -> None:
-        self._first_delay_s = first_delay_s
-        self._durations_s: deque[float] = deque(maxlen=TUNING_INTERVAL_ROUNDS)  # Since the round size last changed.
-        self._rounds_since_decision = 0
-        self._last_decision_s = math.inf  # No decision is due before `start`.
-        self._fixed_latency_s = 0.0
-        self._previous_sample: tuple[int, float] | None = None  # (bytes, seconds) of a round before the last change.
-
-    def start(self, now: float) -> None:
-        """Start the wait for the first decision. Later calls do nothing."""
-        if self._last_decision_s == math.inf:
-            self._last_decision_s = now + self._first_delay_s - TUNING_INTERVAL_S
-
-    def record(self, duration_s: float) -> None:
-        """Record the duration of a round with the current settings, excluding its pause."""
-        self._durations_s.append(duration_s)
-        self._rounds_since_decision += 1
-
-    def waited_s(self, now: float) -> float:
-        return now - self._last_decision_s
-
-    def is_due(self, now: float) -> bool:
-        return is_tuning_due(self._rounds_since_decision, self.waited_s(now))
-
-    def on_decision(self, now: float) -> None:
-        self._last_decision_s = now
-        self._rounds_since_decision = 0
-
-    def update_estimate(self, round_bytes: int) -> tuple[float, float]:
-        """Return the median round time and the part of it that does not depend on the round's size, in seconds.
-
-        The first call after a large enough change of the round size derives that part from the times at both sizes.
-        """
-        round_s = statistics.median(self._durations_s)
-        if self._previous_sample is not None:
-            previous_bytes, previous_s = self._previous_sample
-            if not _is_within(round_bytes / previous_bytes, HYSTERESIS_FACTOR):
-                intercept_s = (round_s * previous_bytes - previous_s * round_bytes) / (previous_bytes - round_bytes)
-                self._fixed_latency_s = min(round_s, max(0.0, intercept_s))
-            self._previous_sample = None
-        return round_s, self._fixed_latency_s
-
-    def on_size_changed(self, previous_bytes: int, previous_s: float) -> None:
-        """Discard the measured durations, and remember the size and the median time of the previous rounds."""
-        self._previous_sample = previous_bytes, previous_s
-        self.discard()
-
-    def discard(self) -> None:
-        """Discard the measured durations, because the settings have changed."""
-        self._durations_s.clear()
-        self._rounds_since_decision = 0
 
 
 class AutoTuner:
@@ -236,10 +153,11 @@ class AutoTuner:
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
         self._tunes_buckets = not config.has_fixed_sync_schedule  # Such a run's result must not depend on timing.
         self._training_policy = TrainingPolicy.for_run(config)
-        self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
+        self._timer = RoundTimer(
+            decides_early=self._training_policy.tunes_early, prefers_full_rounds=self._memory_policy.works_in_ranges
+        )
         self._has_reported = False
         self._round_s = 0.0
-        self._full_round_wait_s = FIRST_FULL_ROUND_WAIT_S if self._memory_policy.works_in_ranges else -math.inf
         self.replies = ReplyTrials()
         self.turns = TurnTrials()
 
@@ -314,8 +232,7 @@ class AutoTuner:
         """
         self._timer.start(now)
         if plan.kind.is_regular and (plan.count, plan.contribution_bytes) == (self.count, self.round_bytes):
-            if is_full or self._timer.waited_s(now) >= self._full_round_wait_s:
-                self._timer.record(max(0.0, duration_s - self.pause_s))
+            self._timer.record(max(0.0, duration_s - self.pause_s), now, is_full=is_full)
             if self._tunes_pause and duration_s < MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR:
                 # The links have become faster. Lengthen the pause now, because the next decision may be far away.
                 self.pause_s += MIN_ROUND_INTERVAL_S - duration_s
@@ -333,10 +250,8 @@ class AutoTuner:
         Returns:
             A log line after the first decision and whenever the round size changes; otherwise None.
         """
-        self._timer.on_decision(now)
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
-        if self._memory_policy.works_in_ranges and step_s is not None:
-            self._full_round_wait_s = FULL_ROUND_WAIT_STEPS * step_s
+        self._timer.on_decision(now, step_s)
         measured_bytes = self.round_bytes
         measured_s, fixed_s = self._timer.update_estimate(measured_bytes)
         rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
@@ -481,7 +396,7 @@ class AutoTuner:
             affordable = max(spare, min(cheap, PREFERRED_SWEEP_LENGTH_LARGE_MODEL))
             length = max(length, min(self._memory_policy.preferred_sweep_length, affordable))
         length = min(MAX_SWEEP_LENGTH, max(self._memory_policy.min_sweep_length, length))
-        if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):
+        if not is_within(length / self.sweep_length, HYSTERESIS_FACTOR):
             self._set_sweep_length(max(_nearest_power_of_two(length), self.sweep_length / MAX_PAYLOAD_GROWTH_FACTOR))
 
     def _tune_pause(self, interval_s: float, round_s: float, margin: float) -> None:
@@ -508,10 +423,6 @@ class AutoTuner:
 
 def _format_seconds(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1000 * seconds:.3g} ms"
-
-
-def _is_within(ratio: float, factor: float) -> bool:
-    return 1 / factor < ratio < factor
 
 
 def _nearest_power_of_two(length: float) -> int:

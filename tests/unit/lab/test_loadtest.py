@@ -20,7 +20,7 @@ from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError, InvalidLoadTestError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.autotune import HYSTERESIS_FACTOR
+from loscar_core.server.aggregation.round_timer import HYSTERESIS_FACTOR
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.processes import ProcessUsage
 from loscar_lab.loadtest.options import LoadTestOptions

@@ -22,10 +22,10 @@ from loscar_core.server.aggregation.autotune import (
     MAX_OVERHEAD_FRACTION,
     MAX_SWEEP_LENGTH,
     MIN_ROUND_INTERVAL_S,
-    TUNING_INTERVAL_ROUNDS,
     AutoTuner,
 )
 from loscar_core.server.aggregation.encodings import Encoding
+from loscar_core.server.aggregation.round_timer import TUNING_INTERVAL_ROUNDS
 from loscar_core.server.aggregation.worker_speed import WorkerSpeedEstimator
 from tests.harness.protocol.cluster import make_cluster
 from tests.harness.protocol.lone_worker import LoneWorker
