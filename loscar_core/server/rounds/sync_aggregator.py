@@ -289,7 +289,9 @@ class SyncAggregator(Aggregator):
         stats, aggregator = member.stats, self.aggregator_for(member)
         if has_arrived and aggregator.planner.tuner.is_in_trial:
             return  # The trial may make the link seem slower than it is.
-        began_s = aggregator.pause_end_s
+        # A worker that has taken its last step sends without a pause, as may one with a schedule of its own.
+        skips_pause = has_arrived and (stats.report.done or now < aggregator.pause_end_s)
+        began_s = aggregator.opened_s if skips_pause else aggregator.pause_end_s
         latency_s = max(0.0, now - began_s)
 
         # A worker that is cut off, or whose script is stuck, is late too. The link is the cause only if the update has

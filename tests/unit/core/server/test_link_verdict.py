@@ -27,9 +27,15 @@ FAST, SLOW = 1e7, 1000.0
 
 
 class Run(ScriptedServer):
-    def __init__(self, total_steps: int, selection: SelectionKind | None = SelectionKind.ALL, **limits: Any) -> None:
+    def __init__(
+        self,
+        total_steps: int,
+        selection: SelectionKind | None = SelectionKind.ALL,
+        pause_s: float | None = None,
+        **limits: Any,
+    ) -> None:
         """With the default `selection`, all messages are dense."""
-        config = {"split_work": True, "local_steps": None, "selection": selection}
+        config = {"split_work": True, "local_steps": None, "selection": selection, "sync_interval_s": pause_s}
         super().__init__(num_parameters=NUM_PARAMETERS, config=config, limits=limits)
         self.total_steps = total_steps
 
@@ -53,7 +59,7 @@ class Run(ScriptedServer):
         self._apply_effects(effects)
         return verdict
 
-    def play_rounds(self, latency_s: float, count: int = 3) -> None:
+    def play_rounds(self, latency_s: float, count: int = 3, *, has_ended: bool = False) -> None:
         for _ in range(count):
             self.contribute(1)
             assert self.machine.handler.aggregator is not None
@@ -61,7 +67,7 @@ class Run(ScriptedServer):
             self.contribute(2)
             self.drained(1)
             self.drained(2)
-            self.report(2, 10)
+            self.report(2, 10, has_ended=has_ended)
 
     @property
     def is_excluded(self) -> bool:
@@ -209,6 +215,18 @@ def test_member_loses_its_work_only_while_its_rounds_stay_slow() -> None:
         run.play_rounds(latency_s, count)
         assert run.is_excluded == is_excluded
     assert run.num_verdicts == 2
+
+
+@pytest.mark.parametrize(("has_ended", "latency_s"), [(True, -1.0), (True, 0.001), (False, -1.0)])
+def test_member_that_skips_the_pause_does_not_make_its_link_seem_fast(has_ended: bool, latency_s: float) -> None:
+    """All uploads take about nine seconds, and so does the pause. The first three follow the pause."""
+    run = with_member(pause_s=9.0)
+    run.play_rounds(9)
+    run.report(2, 10, has_ended=has_ended)
+    assert link_verdict.participation_of(run.machine, run.member(2)) is Participation.NONE
+    run.play_rounds(latency_s, has_ended=has_ended)
+    assert run.round == 6
+    assert link_verdict.participation_of(run.machine, run.member(2)) is Participation.NONE
 
 
 def test_slowed_member_leaves_after_its_last_batch_and_returns_only_with_a_faster_link() -> None:
