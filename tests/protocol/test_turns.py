@@ -59,24 +59,21 @@ def make_slope(steps: int, accumulation: int) -> Recipe:
 class Fleet(ScriptSimulation):
     """A run in which an upload takes over 110 passes. It counts each worker's numbers of turns, by time."""
 
-    def __init__(self, *links: str, accumulation: int = 1, pass_s: float = PASS_S, **options: Any) -> None:
-        self.steps = round(len(links) * RUN_S / pass_s / accumulation)
+    def __init__(self, *links: str, accumulation: int = 1, **options: Any) -> None:
+        self.steps = round(len(links) * RUN_S / PASS_S / accumulation)
         task = ScriptTask(partial(make_slope, self.steps, accumulation), seed=0)
         config, specs = RunConfig(steps=self.steps, **options), tuple(map(LinkSpec.parse, links))
         self.turns: list[Counter[int]] = [Counter() for _ in links]
         self.server_turns: Counter[int] = Counter()
-        self.async_plans: list[RoundPlan] = []
         # A large model's uploads and downloads overlap without turns too, which leaves less room for them.
         has_large_buckets = property(lambda _tuner: False, lambda _tuner, _value: None)
         with divide_like_large_model(SIZE), mock.patch.object(AutoTuner, "has_large_buckets", has_large_buckets):
-            steps_s = (pass_s,) * len(links)
+            steps_s = (PASS_S,) * len(links)
             super().__init__(SimulationPlan(task, config, len(links), specs, steps_s, payload_scale=SCALED_SIZE / SIZE))
             self.result = self.run()
 
     def _on_server_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
         for effect in effects:
-            if isinstance(effect, fx.AsyncUpdateApplied) and effect.plan.kind is RoundKind.ASYNC:
-                self.async_plans.append(effect.plan)
             if isinstance(effect, fx.RoundCommitted) and effect.plan.kind is RoundKind.TRAIN:
                 tuner = self._server.handler.aggregator.planner.tuner
                 self.server_turns[tuner.turns.count] += round(1000 * effect.duration_s)
@@ -125,19 +122,6 @@ def test_turns_end_if_a_client_ignores_them() -> None:
 @pytest.mark.parametrize("options", [{"accumulation": 2}, {"aggregation": Aggregation.EQUAL}])
 def test_workers_take_no_turns_if_their_updates_must_be_averaged(options: dict[str, Any]) -> None:
     assert all(counts.keys() == {0} for counts in Fleet(LOCAL_LINK, HOME_LINE, **options).turns)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("pass_s", "selection", "is_dense"), [(3.0, None, True), (0.5, None, False), (3.0, SelectionKind.TOPK, False)]
-)
-def test_top_k_straggler_sends_dense_messages_if_they_take_few_steps(
-    pass_s: float, selection: SelectionKind | None, is_dense: bool
-) -> None:
-    """The run has time for only 14 dense averages."""
-    plans = Fleet(LOCAL_LINK, "rtt=40ms,up=7mbit,down=35mbit", pass_s=pass_s, selection=selection).async_plans
-    assert any(plan.top_k for plan in plans)
-    assert all((plan.top_k == 0) == is_dense for plan in plans[-8:])
 
 
 def contribute(round_: int, turn: Turn, kind: RoundKind = RoundKind.TRAIN, size: int = 1 << 17) -> Any:

@@ -24,7 +24,6 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.encodings import (
-    SLOW_LINK_DENSE_ENCODING,
     Encoding,
     choose_encoding,
     choose_own_dtype,
@@ -209,11 +208,6 @@ class AutoTuner:
     def use_smallest_encoding(self) -> None:
         """Begin with the smallest messages, because the link is known to be slow."""
         self.encoding = self._encodings[0]
-
-    def allow_dense_encoding(self) -> None:
-        """Let top-k rounds become dense once the link has time for that."""
-        self._encodings.append(SLOW_LINK_DENSE_ENCODING)
-        self._tunes_encoding = True
 
     def _find_closest_encoding(self, count: int, size: int) -> Encoding:
         """Return the allowed encoding in which a contribution to `count` coordinates is closest to `size` bytes."""

@@ -58,10 +58,6 @@ TOP_K_ENCODINGS = (
     Encoding(WireDtype.INT2, MIN_TOP_K_RATIO, max_steps=8.0, harmless_s=0.5),
 )
 
-SLOW_LINK_DENSE_ENCODING = Encoding(WireDtype.INT2, max_steps=16.0, harmless_s=0.5)
-"""Follows the top-k encodings of a straggler. The sweeps of a large model take at least seven steps in any encoding,
-so below this limit, smaller messages would mostly leave the link idle."""
-
 WIDEST_OWN_DTYPE = WireDtype.INT8
 """Limit for a worker with a faster link than the others. More bits would cost CPU time, and not improve the model."""
 

@@ -106,8 +106,6 @@ class StragglerAggregator(Aggregator):
             self.config = replace(self._sync.config, selection=SelectionKind.TOPK) if uses_top_k else self._sync.config
             self.planner = RoundPlanner(self.replica, self.config, self.limits.sizes)
             self.planner.tuner.use_smallest_encoding()
-            if self.config.selection is not self._sync.config.selection:  # The user has not asked for top-k messages.
-                self.planner.tuner.allow_dense_encoding()
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Attach a reconnected worker and return True, if it has the same slot and its model state still matches."""
