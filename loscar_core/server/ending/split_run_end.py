@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 
+from loscar_core.server.equal_loss import CALIBRATION
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.state import ServerState
@@ -104,8 +105,12 @@ class EndDeadlines:
         """Add the time for which the other workers have delayed the round that is about to be committed."""
         self._delay_s += max(0.0, self._server.now - self._waiting_since())
 
-    def delivery_timeout_s(self, member: Member) -> float:
-        """Return the seconds after the run's end for which an exiting server still sends a worker the model."""
+    def delivery_timeout_s(self, member: Member, worth: float = 1.0) -> float:
+        """Return the seconds after the run's end for which an exiting server still sends a worker the model.
+
+        Args:
+            worth: The fraction of the worker's batches that counts as saved time.
+        """
         scheduler = self._server.split_run.scheduler
         worker = scheduler.workers.get(member.incarnation)
         is_main = member.name == self._server.config.main_worker or worker is scheduler.end.worker
@@ -114,11 +119,14 @@ class EndDeadlines:
         is_silent = self._server.now > member.last_seen_s + GRACE_HEARTBEATS * self._server.limits.heartbeat_s
         if worker is None or (is_silent and member.incarnation in self._aggregator.abandoned):
             return MIN_DELIVERY_S
-        return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.end.estimate_saved_s(worker) - self._delay_s)
+        saved_s = worth * scheduler.end.estimate_saved_s(worker)
+        return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * saved_s - self._delay_s)
 
     def download_budget_s(self, member: Member) -> float:
         """Return the seconds that a worker with top-k messages may spend on the final model, or 0 after a stop."""
-        return self.delivery_timeout_s(member) if self._server.split_run.scheduler.end.tick else 0.0
+        # Its batches lower the loss less than others do, so a longer download could take all that the run has gained.
+        has_ended = self._server.split_run.scheduler.end.tick > 0
+        return self.delivery_timeout_s(member, CALIBRATION.top_k_worth) if has_ended else 0.0
 
     def are_last_batches_trained(self) -> bool:
         """Return whether the script's loop has ended, and no worker within its deadline has a micro-batch left."""
