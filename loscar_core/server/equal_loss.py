@@ -41,7 +41,7 @@ class Calibration(NamedTuple):
     top_k_worth: float
 
 
-CALIBRATION = Calibration(workers=11, steps=300, top_k_worth=0.55)
+CALIBRATION = Calibration(workers=11, steps=300, top_k_worth=0.5)
 
 
 class Averaging(NamedTuple):

@@ -38,7 +38,7 @@ def finish(run: ChangingLinks) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize(("download_factor", "gets_model"), [(4, False), (10, True)], ids=["slow", "fast"])
 def test_top_k_worker_gets_the_final_model_if_its_download_is_quick(download_factor: float, gets_model: bool) -> None:
-    """The worker's batches save about 190 s, or 105 s to an equal loss. The download takes 85 s or 34 s."""
+    """The worker's batches save about 190 s, or 95 s to an equal loss. The download takes 85 s or 34 s."""
     run = ChangingLinks([SLOW_KBIT], splits_work=True, download_factor=download_factor)
     main, slow = run.run().vectors
     assert run.choice_at(1, RUN_S - 10) is TOP_K
