@@ -226,7 +226,8 @@ class AutoTuner:
         """
         self._timer.start(now)
         if plan.kind.is_regular and (plan.count, plan.contribution_bytes) == (self.count, self.round_bytes):
-            self._timer.record(max(0.0, duration_s - self.pause_s), now, is_full=is_full)
+            # Top-k rounds begin with few values, and keeping those settings to wait for full rounds raises the loss.
+            self._timer.record(max(0.0, duration_s - self.pause_s), now, is_full=is_full or plan.top_k > 0)
             if self._tunes_pause and duration_s < MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR:
                 # The links have become faster. Lengthen the pause now, because the next decision may be far away.
                 self.pause_s += MIN_ROUND_INTERVAL_S - duration_s

@@ -20,7 +20,8 @@ The wait is in steps of the fastest worker, or in seconds while the duration of 
 a worker may stop training.
 
 One step can span many rounds of such a model. A worker's contributions are empty from a change of the settings until
-its next step, and a slower worker's are empty most of the time. Such rounds would make a slow link seem fast.
+its next step, and a slower worker's are empty most of the time. Such rounds would make a slow link seem fast. Top-k
+rounds always count as full.
 """
 
 HYSTERESIS_FACTOR = 1.6

@@ -224,6 +224,14 @@ def test_server_measures_only_the_rounds_with_values_of_a_large_model(has_values
     assert aggregator.planner.tuner.is_due(20.0) == has_values
 
 
+@pytest.mark.parametrize("step_s", [2.0, 4.2, 15.0])
+def test_empty_rounds_do_not_delay_the_first_decision_about_top_k_messages(step_s: float) -> None:
+    config = RunConfig(split_work=True, selection=SelectionKind.TOPK)
+    link = Link(82_000_000, rate=1e6, step_s=step_s, copy_interval_s=4 * step_s, config=config)
+    link.run(10)
+    assert link.log
+
+
 def test_tuner_decides_although_a_worker_sends_no_values_for_long() -> None:
     link = Link(82_000_000, step_s=2.0)
     tuner = link.run(60)
